@@ -8,7 +8,8 @@ use std::{env, fs};
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
 
-    // A static glibc cannot load the modules that its `getaddrinfo` needs. src/rpc/nss.rs replaces it.
+    // A static glibc cannot load the modules that its `getaddrinfo` needs. src/rpc/nss.rs replaces
+    // it.
     let is_static =
         env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|features| features.contains("crt-static"));
     if is_static && env::var("CARGO_CFG_TARGET_ENV")? == "gnu" {
@@ -20,8 +21,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns the commit of a packaged crate, or of a release build. Other builds return `None`, because
-/// each new commit would otherwise make cargo compile the crate again.
+/// Returns the commit of a packaged crate, or of a release build. Other builds return `None`,
+/// because each new commit would otherwise make cargo compile the crate again.
 fn commit() -> Option<String> {
     // Unpacked sources may lie within another project's repository, whose commit git would report.
     if !Path::new(".git").exists() {

@@ -5,7 +5,8 @@ use bytes::{Buf, BytesMut};
 /// The alignment of the address, the offset and the length of each transfer to or from a disk.
 pub(crate) const ALIGN_BYTES: usize = 4096;
 
-/// Returns an empty buffer with an aligned address and capacity for `len_bytes`. Growing it beyond that capacity reallocates it, which loses the alignment.
+/// Returns an empty buffer with an aligned address and capacity for `len_bytes`. Growing it beyond
+/// that capacity reallocates it, which loses the alignment.
 pub(crate) fn aligned_buffer(len_bytes: usize) -> BytesMut {
     let mut buffer = BytesMut::with_capacity(len_bytes + ALIGN_BYTES);
     buffer.resize(buffer.as_ptr().align_offset(ALIGN_BYTES), 0);

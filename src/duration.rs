@@ -1,10 +1,12 @@
 //! Parses and prints the durations of flags, settings and queries.
 //!
-//! jiff's duration parser is not used, because it rejects spellings that appear in users' configuration files: `1.5d`, `30s1m`, `1.5h30m`, and months or years without a reference date.
+//! jiff's duration parser is not used, because it rejects spellings that appear in users'
+//! configuration files: `1.5d`, `30s1m`, `1.5h30m`, and months or years without a reference date.
 
 use std::time::Duration;
 
-/// The longest accepted duration. It fits in a `grpc-timeout` header, and adding it to the current time does not overflow.
+/// The longest accepted duration. It fits in a `grpc-timeout` header, and adding it to the current
+/// time does not overflow.
 const MAX_DURATION: Duration = Duration::from_secs(60 << 32);
 
 /// The length and the names of each unit, longest first. The first name is the one that is printed.
@@ -24,7 +26,8 @@ const UNITS: [(Duration, &[&str]); 10] = [
 const WEEK: Duration = Duration::from_hours(7 * 24);
 const DAY: Duration = Duration::from_hours(24);
 
-/// Parses a duration with units, such as `1.5s` or `1m30s`. Case is ignored, so `10M` is ten minutes.
+/// Parses a duration with units, such as `1.5s` or `1m30s`. Case is ignored, so `10M` is ten
+/// minutes.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     if text == "0" {
@@ -40,12 +43,14 @@ pub fn parse(text: &str) -> Option<Duration> {
 
         total_ns = term_ns(number, unit)?.checked_add(total_ns)?;
         if rest.trim_start().is_empty() {
-            return (total_ns <= MAX_DURATION.as_nanos()).then(|| Duration::from_nanos_u128(total_ns));
+            return (total_ns <= MAX_DURATION.as_nanos())
+                .then(|| Duration::from_nanos_u128(total_ns));
         }
     }
 }
 
-/// Converts one term, such as `1.5` with the unit `s`, to nanoseconds. Returns `None` if the term is invalid or is not a whole number of nanoseconds.
+/// Converts one term, such as `1.5` with the unit `s`, to nanoseconds. Returns `None` if the term
+/// is invalid or is not a whole number of nanoseconds.
 fn term_ns(number: &str, unit: &str) -> Option<u128> {
     let is_unit = |name: &&str| name.eq_ignore_ascii_case(unit);
     let (length, _) = UNITS.iter().find(|(_, names)| names.iter().any(is_unit))?;

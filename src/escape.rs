@@ -1,4 +1,5 @@
-//! Escapes user-supplied bytes, so that they cannot inject control sequences into terminals or logs.
+//! Escapes user-supplied bytes, so that they cannot inject control sequences into terminals or
+//! logs.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -13,7 +14,8 @@ pub fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()
         return out.write_all((text + "\n").as_bytes());
     }
 
-    // serde escapes only ASCII control characters. Any others can only occur within JSON strings, where a `\u` escape is valid.
+    // serde escapes only ASCII control characters. Any others can only occur within JSON strings,
+    // where a `\u` escape is valid.
     let mut written = 0;
     for (at, control) in text.char_indices().filter(|(_, c)| is_control(*c)) {
         write!(out, "{}\\u{:04x}", &text[written..at], u32::from(control))?;
@@ -22,7 +24,9 @@ pub fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()
     writeln!(out, "{}", &text[written..])
 }
 
-/// Escapes bytes for a terminal or a tab-separated field. Control characters, backslashes and invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`, so a value cannot move the cursor or add a line.
+/// Escapes bytes for a terminal or a tab-separated field. Control characters, backslashes and
+/// invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`, so a value cannot move the cursor or add a
+/// line.
 pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
     escape_except(bytes, "")
 }
@@ -53,7 +57,8 @@ pub fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
     Cow::Owned(escaped)
 }
 
-/// Returns whether `c` is a terminal control character or a Unicode bidirectional control, which reorders the text around it.
+/// Returns whether `c` is a terminal control character or a Unicode bidirectional control, which
+/// reorders the text around it.
 fn is_control(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

@@ -1,12 +1,13 @@
 //! mökv: a replicated in-memory key-value store.
 //!
-//! The modules `types`, `raft`, `gossip`, `storage`, `store`, `replica`, `service` and `backup` do no
-//! I/O: inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do
-//! all I/O. ARCHITECTURE.md describes the layers.
+//! The modules `types`, `raft`, `gossip`, `storage`, `store`, `replica`, `service` and `backup` do
+//! no I/O: inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and
+//! `cli` do all I/O. ARCHITECTURE.md describes the layers.
 
 mod aligned;
 pub mod backup;
-// `cli` is normally compiled as part of the binary, so that editing it does not rebuild the library. Only the fuzz targets need it here.
+// `cli` is normally compiled as part of the binary, so that editing it does not rebuild the
+// library. Only the fuzz targets need it here.
 #[cfg(feature = "fuzz")]
 pub mod cli;
 pub mod duration;
@@ -20,7 +21,8 @@ pub mod rpc;
 pub mod runtime;
 pub mod server;
 pub mod service;
-// Unit tests cannot depend on the crate in tests/support, which depends on this crate and is not published. They include two of its files by path instead.
+// Unit tests cannot depend on the crate in tests/support, which depends on this crate and is not
+// published. They include two of its files by path instead.
 #[cfg(test)]
 #[path = "../tests/support/skip.rs"]
 pub mod skip;

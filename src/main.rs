@@ -16,13 +16,17 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 use tikv_jemallocator::Jemalloc;
 use tracing::Level;
 
-/// jemalloc replaces the C library's allocator, which is slower for large buffers and uses more memory for the store's many small allocations.
+/// jemalloc replaces the C library's allocator, which is slower for large buffers and uses more
+/// memory for the store's many small allocations.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// jemalloc's options. Unused memory is returned to the system after one second, whatever the size of the allocation. Large allocations get no extra page of padding.
+/// jemalloc's options. Unused memory is returned to the system after one second, whatever the size
+/// of the allocation. Large allocations get no extra page of padding.
 ///
-/// Transparent huge pages are disabled. Where they are always on, as in Debian, the kernel would fill the returned memory again. The server would then exceed its memory limit and reject puts permanently.
+/// Transparent huge pages are disabled. Where they are always on, as in Debian, the kernel would
+/// fill the returned memory again. The server would then exceed its memory limit and reject puts
+/// permanently.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[allow(unsafe_code, reason = "jemalloc reads its options from this symbol")]
 static ALLOCATOR_OPTIONS: &[u8; 73] =
@@ -38,18 +42,23 @@ fn main() -> ExitCode {
     cli::main().into()
 }
 
-/// Restores the default action of SIGCHLD. If the parent ignores that signal, this process inherits the setting. The kernel would then discard the exit status of each child, and waiting for a child would fail.
+/// Restores the default action of SIGCHLD. If the parent ignores that signal, this process inherits
+/// the setting. The kernel would then discard the exit status of each child, and waiting for a
+/// child would fail.
 #[allow(unsafe_code, reason = "no safe function sets the action of a signal")]
 fn restore_default_sigchld() {
-    // SAFETY: this installs no handler, and the previous action is not used. The call can only fail under a system call filter.
+    // SAFETY: this installs no handler, and the previous action is not used. The call can only fail
+    // under a system call filter.
     let _ = unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) };
 }
 
-/// Aborts the process when any thread panics, because a server must not keep running with a broken invariant.
+/// Aborts the process when any thread panics, because a server must not keep running with a broken
+/// invariant.
 fn abort_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        // Writing the report blocks if stderr is blocked, so a watchdog thread aborts after a timeout.
+        // Writing the report blocks if stderr is blocked, so a watchdog thread aborts after a
+        // timeout.
         let _ = thread::Builder::new().spawn(|| {
             thread::sleep(PANIC_REPORT_TIMEOUT);
             process::abort();
@@ -64,7 +73,8 @@ fn abort_on_panic() {
     }));
 }
 
-/// Writes a panic to the systemd journal at the error level. The journal would log Rust's default panic output at the info level.
+/// Writes a panic to the systemd journal at the error level. The journal would log Rust's default
+/// panic output at the info level.
 fn report_to_journal(info: &PanicHookInfo<'_>) {
     let mut text = format!("thread '{}' {info}\n", thread::current().name().unwrap_or("<unnamed>"));
     let backtrace = Backtrace::capture();
@@ -83,7 +93,8 @@ mod tests {
 
     use super::*;
 
-    /// No input makes the real program panic, so this test starts its own binary as a child process that panics.
+    /// No input makes the real program panic, so this test starts its own binary as a child process
+    /// that panics.
     #[test]
     fn each_line_of_a_panic_is_an_error_in_the_journal() {
         if env::var_os("PANICS").is_some() {

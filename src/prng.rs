@@ -1,7 +1,8 @@
 //! Generates all random numbers of the deterministic modules: SplitMix64 with a given seed.
 //!
-//! The same seed gives the same run, so simulated failures are repeatable. The generator is not cryptographically secure, so ids and secrets come from the operating system instead.
-//! Source: Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators" (OOPSLA 2014).
+//! The same seed gives the same run, so simulated failures are repeatable. The generator is not
+//! cryptographically secure, so ids and secrets come from the operating system instead. Source:
+//! Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators" (OOPSLA 2014).
 
 /// A seeded generator of 64-bit numbers.
 #[derive(Clone, Debug)]

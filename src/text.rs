@@ -1,4 +1,5 @@
-//! Reads hand-written text files in UTF-8, with or without a byte order mark, or in UTF-16 with one, as Windows PowerShell writes them.
+//! Reads hand-written text files in UTF-8, with or without a byte order mark, or in UTF-16 with
+//! one, as Windows PowerShell writes them.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -6,7 +7,8 @@ use std::path::Path;
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
-/// The maximum size of a settings, certificate or key file. For comparison, a bundle of all public CAs has 250 KB.
+/// The maximum size of a settings, certificate or key file. For comparison, a bundle of all public
+/// CAs has 250 KB.
 const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// Returns a reader of `input` in UTF-8, without the byte order mark. Invalid UTF-8 is passed on

@@ -152,7 +152,7 @@ ANY_PROCESS := $(call run_tests,$(BUILT)/smoke $(BUILT)/process $(BUILT)/long)
 
 # These measure time or need all cores. The others mostly wait, so they share the machine.
 ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: executors:: flood:: machine:: memory:: \
-	pause:: room::full serving:: shutdown::
+	pause:: disk_space::full serving:: shutdown::
 # Of the others, these give each server four executors on epoll. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))

@@ -1,11 +1,12 @@
-//! Enables access control on a store under test, with a user who may read and write the benchmark's keys.
+//! Enables access control on a store under test, with a user who may read and write the benchmark's
+//! keys.
 
 use mokv::proto::authpb::Permission;
 use mokv::proto::authpb::permission::Type;
 use mokv::proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthenticateResponse};
 use prost::Message;
 
-use crate::http2::{GrpcConnection, BenchEndpoint};
+use crate::http2::{BenchEndpoint, GrpcConnection};
 use crate::store::request;
 use crate::{Result, keys};
 
@@ -26,7 +27,8 @@ pub(crate) async fn add_users(leader: &BenchEndpoint) -> Result<()> {
     call(leader, "RoleGrantPermission", &grant).await.map(drop)
 }
 
-/// Enables access control, and logs each of `endpoints` in as the benchmark user. Returns an endpoint that is logged in as root.
+/// Enables access control, and logs each of `endpoints` in as the benchmark user. Returns an
+/// endpoint that is logged in as root.
 pub(crate) async fn enable(endpoints: &mut [BenchEndpoint]) -> Result<BenchEndpoint> {
     let leader = endpoints[0].clone();
     call(&leader, "AuthEnable", &[]).await?;

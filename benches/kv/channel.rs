@@ -1,4 +1,5 @@
-//! A gRPC client that behaves like a stock library: it uses flow control, sets a deadline, and resets the stream when the deadline passes.
+//! A gRPC client that behaves like a stock library: it uses flow control, sets a deadline, and
+//! resets the stream when the deadline passes.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -32,7 +33,8 @@ impl GrpcChannel {
         Ok(GrpcChannel(requests))
     }
 
-    /// Sends a length-prefixed message, and returns the latency of the call. Fails unless the status is OK.
+    /// Sends a length-prefixed message, and returns the latency of the call. Fails unless the
+    /// status is OK.
     pub(crate) async fn call(
         &self,
         path: &str,

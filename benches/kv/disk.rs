@@ -4,7 +4,9 @@
 //!   filesystem ──> loop device ──> a file on FUSE ──> an image in the page cache
 //! ```
 //!
-//! A child process serves the FUSE file, one request at a time. It reads a new [`FlushTiming`] from each line of its stdin. It unmounts the disk when stdin closes, so it also cleans up after the parent gets Ctrl-C.
+//! A child process serves the FUSE file, one request at a time. It reads a new [`FlushTiming`] from
+//! each line of its stdin. It unmounts the disk when stdin closes, so it also cleans up after the
+//! parent gets Ctrl-C.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -80,7 +82,8 @@ impl SlowDisk {
         let mut command = Command::new(env::current_exe()?);
         command.args([DEVICE, filesystem]).arg(&path);
 
-        // Use a separate process group, so that Ctrl-C does not kill the child before it has unmounted the disk.
+        // Use a separate process group, so that Ctrl-C does not kill the child before it has
+        // unmounted the disk.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut disk = SlowDisk { path, device: command.spawn()? };
 
@@ -100,7 +103,8 @@ impl SlowDisk {
 
 impl Drop for SlowDisk {
     fn drop(&mut self) {
-        // `wait` closes the child's stdin, which makes it unmount and exit. The child reports its own errors.
+        // `wait` closes the child's stdin, which makes it unmount and exit. The child reports its
+        // own errors.
         let _status = self.device.wait();
     }
 }
@@ -121,7 +125,8 @@ pub(crate) fn run_device(arguments: &[String]) -> Result<()> {
 
     let (sender, changes) = mpsc::channel();
     let prng = Prng::new(process::id().into());
-    let device = FuseDevice { image, flush: FlushTiming::default(), stall_at: Instant::now(), prng };
+    let device =
+        FuseDevice { image, flush: FlushTiming::default(), stall_at: Instant::now(), prng };
     thread::spawn(move || device.serve(fuse, &changes));
 
     // The loop device keeps the file open, so the file needs no name afterwards.

@@ -19,7 +19,8 @@ use crate::store::{self, BenchServer, BenchStore};
 
 pub(crate) const NAME: &str = "etcd";
 
-/// Returns the etcd executable: the one in `$ETCD`, which `make bench` sets to the newest release, or else the one in `PATH`.
+/// Returns the etcd executable: the one in `$ETCD`, which `make bench` sets to the newest release,
+/// or else the one in `PATH`.
 pub(crate) fn program() -> OsString {
     env::var_os("ETCD").unwrap_or_else(|| "etcd".into())
 }
@@ -30,7 +31,8 @@ pub(crate) fn http_port_flag() -> String {
     format!("--listen-client-http-urls=http://127.0.0.1:{}", free_ports(1)[0])
 }
 
-/// Starts three members with empty directories in `data`, and waits for a leader. With TLS, each member has a separate client port for it.
+/// Starts three members with empty directories in `data`, and waits for a leader. With TLS, each
+/// member has a separate client port for it.
 pub(crate) fn start(data: &Path, tls: bool) -> Result<BenchStore> {
     store::empty_directory(data)?;
     let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
@@ -98,7 +100,8 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<BenchStore> {
 
 /// Removes a stopped member and adds it again, so that it can start with an empty directory.
 pub(crate) fn add_again(store: &mut BenchStore, at: usize) -> Result<()> {
-    // Retry, because etcd rejects membership changes until its members have been connected for five seconds.
+    // Retry, because etcd rejects membership changes until its members have been connected for five
+    // seconds.
     let call = |method: &str, request: Vec<u8>| {
         let path = format!("/etcdserverpb.Cluster/{method}");
         store::retry(|| store::call(&store.leader, &path, &request))

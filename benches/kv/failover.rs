@@ -1,6 +1,10 @@
-//! Measures how long writes are unavailable after a leader dies or freezes, for mökv and etcd with three members each.
+//! Measures how long writes are unavailable after a leader dies or freezes, for mökv and etcd with
+//! three members each.
 //!
-//! `make failover` runs it. Clients of the two followers put a new key with each call and read it back, and never retry. Once per round, the leader gets SIGKILL or SIGSTOP. From then on, a new probe write starts every few milliseconds, and the first acknowledged one ends the pause. Then the leader is restarted or resumed, and every acknowledged key must exist with version 1.
+//! `make failover` runs it. Clients of the two followers put a new key with each call and read it
+//! back, and never retry. Once per round, the leader gets SIGKILL or SIGSTOP. From then on, a new
+//! probe write starts every few milliseconds, and the first acknowledged one ends the pause. Then
+//! the leader is restarted or resumed, and every acknowledged key must exist with version 1.
 //!
 //! Half of mökv's clients use a pipeline. mökv also runs with TLS, a user and two executors.
 
@@ -19,7 +23,7 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
+use crate::http2::{BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::PIPELINE;
 use crate::store::{self, BenchStore};
 use crate::{Result, auth, etcd, load, mokv};
@@ -29,7 +33,8 @@ const SECURE: &str = "mökv with TLS, a user and two executors";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const CLIENTS: usize = 16;
-/// The key of the probe writes that measure a pause. It starts with 0, because the benchmark user may write only such keys.
+/// The key of the probe writes that measure a pause. It starts with 0, because the benchmark user
+/// may write only such keys.
 const PROBE: &str = "0-probe";
 /// The duration of the load before each signal.
 const LOAD: Duration = Duration::from_millis(500);
@@ -37,7 +42,8 @@ const LOAD: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// The time limit of a call, longer than any election.
 const CALL_LIMIT: Duration = Duration::from_secs(10);
-/// The maximum number of rounds for slow measurements: those with SIGSTOP, and those of etcd, whose calls take 7 s to fail.
+/// The maximum number of rounds for slow measurements: those with SIGSTOP, and those of etcd, whose
+/// calls take 7 s to fail.
 const MAX_SLOW_ROUNDS: usize = 20;
 
 /// The results of one client's calls.
@@ -49,7 +55,8 @@ struct CallResults {
     failed: usize,
 }
 
-/// Measures both stores on empty data directories below `data`. If `baseline` is given, that mökv executable is measured in place of etcd.
+/// Measures both stores on empty data directories below `data`. If `baseline` is given, that mökv
+/// executable is measured in place of etcd.
 pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result<()> {
     let slow_rounds = rounds.min(MAX_SLOW_ROUNDS);
     for (signal, name, rounds) in
@@ -58,7 +65,11 @@ pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result
         println!("{name} to the leader:");
         let ours = measure(mokv::start(MOKV, &binary::mokv(), data, false)?, signal, rounds)?;
         let flags = ["--shards=2", "--auth-token-ttl=1h"];
-        measure(mokv::start_with(SECURE, &binary::mokv(), &flags, data, true)?, signal, slow_rounds)?;
+        measure(
+            mokv::start_with(SECURE, &binary::mokv(), &flags, data, true)?,
+            signal,
+            slow_rounds,
+        )?;
         let theirs = match baseline {
             Some(path) => {
                 measure(mokv::start("baseline", path.as_ref(), data, false)?, signal, rounds)?
@@ -123,12 +134,14 @@ fn measure(mut store: BenchStore, signal: Signal, rounds: usize) -> Result<Durat
             store.servers[at].start()?;
         }
 
-        // Wait until every member serves again. Otherwise the next round could leave the store without a majority.
+        // Wait until every member serves again. Otherwise the next round could leave the store
+        // without a majority.
         for member in &members {
             store::retry(|| load::block_on(CALL_LIMIT, call(RANGE, member, &[PROBE])))?;
         }
 
-        let readers = calls.into_iter().map(|client_calls| verify(members.clone(), client_calls.keys));
+        let readers =
+            calls.into_iter().map(|client_calls| verify(members.clone(), client_calls.keys));
         load::block_on(CALL_LIMIT, load::join(readers))?;
     }
 
@@ -155,7 +168,8 @@ async fn put_and_read(
     let mut calls = CallResults::default();
     let mut pipeline = None;
     if is_piped {
-        let stream = pipeline.insert(GrpcStream::on(GrpcConnection::open(&member, PIPELINE).await?));
+        let stream =
+            pipeline.insert(GrpcStream::on(GrpcConnection::open(&member, PIPELINE).await?));
         stream.receive::<PipelineResponse>().await?.limits.ok_or("a pipeline has no limits")?;
     }
 
@@ -204,7 +218,8 @@ async fn verify(members: Vec<BenchEndpoint>, keys: Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Starts writes at the members in round-robin order until one is acknowledged, and returns how long that took.
+/// Starts writes at the members in round-robin order until one is acknowledged, and returns how
+/// long that took.
 async fn first_acknowledged(members: &[BenchEndpoint]) -> Duration {
     let began = Instant::now();
     let mut writes = JoinSet::new();
@@ -230,6 +245,7 @@ async fn first_acknowledged(members: &[BenchEndpoint]) -> Duration {
 
 /// Makes one call on a new connection. Returns an error for any status but OK.
 async fn call(path: &str, member: &BenchEndpoint, fields: &[&str]) -> Result<Vec<u8>> {
-    let call = async { GrpcConnection::open(member, path).await?.call(&store::request(fields)).await };
+    let call =
+        async { GrpcConnection::open(member, path).await?.call(&store::request(fields)).await };
     timeout(CALL_LIMIT, call).await?
 }

@@ -1,13 +1,18 @@
-//! Measures the lower bound (the "floor") on the cost of a replicated, durable put on this machine. Three processes exchange the messages of a put and make its disk writes, and do nothing else.
+//! Measures the lower bound (the "floor") on the cost of a replicated, durable put on this machine.
+//! Three processes exchange the messages of a put and make its disk writes, and do nothing else.
 //!
 //! ```text
 //! client --put--> follower --PUT--> leader --APPEND--> follower --ACK--> leader --COMMIT--> follower
 //!                                   (write)            (write)
 //! ```
 //!
-//! The leader replicates a forwarded put to the follower that forwarded it, and its own puts to either follower. In a real cluster, the other follower would get the entry together with its next one. Each disk write is a blocking write of 4 KiB with `O_DIRECT` and `O_DSYNC`, and covers all puts that arrived since the previous write.
+//! The leader replicates a forwarded put to the follower that forwarded it, and its own puts to
+//! either follower. In a real cluster, the other follower would get the entry together with its
+//! next one. Each disk write is a blocking write of 4 KiB with `O_DIRECT` and `O_DSYNC`, and covers
+//! all puts that arrived since the previous write.
 //!
-//! There is no store and no timer. A member only counts the HTTP/2 frames that end a request, so the same load generator can drive it as the real stores.
+//! There is no store and no timer. A member only counts the HTTP/2 frames that end a request, so
+//! the same load generator can drive it as the real stores.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -33,7 +38,8 @@ const BLOCK_BYTES: usize = 4096;
 /// The size of the log in blocks. The log is written once at the start and then reused as a ring.
 const BLOCKS: usize = 4096;
 const INPUT_BYTES: usize = 64 << 10;
-/// A message between members has its kind, three counts of puts, and padding to the size of an entry.
+/// A message between members has its kind, three counts of puts, and padding to the size of an
+/// entry.
 const MESSAGE_BYTES: usize = 128;
 const PUT: u32 = 0;
 const APPEND: u32 = 1;
@@ -93,7 +99,8 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
     let me = me.parse::<usize>()?;
     let mut persist = create_log(directory.as_ref())?;
 
-    // The leader connects to the followers before it listens, so the first connection that a follower accepts is the leader's.
+    // The leader connects to the followers before it listens, so the first connection that a
+    // follower accepts is the leader's.
     let followers = members.iter().skip(1).filter(|_| me == 0);
     let followers = followers.map(|addr| BufferedSocket::new(store::wait_for_port(addr)?));
     let mut peers = followers.collect::<Result<Vec<_>>>()?;
@@ -105,7 +112,9 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
     let mut client = None::<FloorClient>;
     let mut buffer = vec![0; INPUT_BYTES];
     loop {
-        let first = client.as_ref().map_or(listener.as_fd(), |connected_client| connected_client.link.socket.as_fd());
+        let first = client
+            .as_ref()
+            .map_or(listener.as_fd(), |connected_client| connected_client.link.socket.as_fd());
         let sockets = [first, peers[0].socket.as_fd(), peers[peers.len() - 1].socket.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::new(socket, PollFlags::POLLIN));
         poll(&mut polled[..=peers.len()], PollTimeout::NONE)?;
@@ -123,7 +132,9 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
             },
         }
 
-        for (number, peer) in (1..).zip(&mut peers).filter(|numbered_peer| is_ready[numbered_peer.0]) {
+        for (number, peer) in
+            (1..).zip(&mut peers).filter(|numbered_peer| is_ready[numbered_peer.0])
+        {
             peer.read(&mut buffer)?;
             while let Some((kind, puts)) = peer.take_message() {
                 match kind {
@@ -213,7 +224,11 @@ impl FloorClient {
         let mut output = Vec::new();
         http2::open_windows(&mut output);
         socket.write_all(&output)?;
-        Ok(FloorClient { link: BufferedSocket::new(socket)?, next_frame: PREFACE.len(), next_stream: 1 })
+        Ok(FloorClient {
+            link: BufferedSocket::new(socket)?,
+            next_frame: PREFACE.len(),
+            next_stream: 1,
+        })
     }
 
     /// Consumes the input, and returns the number of requests that it completes.

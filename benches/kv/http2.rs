@@ -1,6 +1,9 @@
-//! A minimal gRPC client that uses little CPU, because the load generator shares the machine with the servers.
+//! A minimal gRPC client that uses little CPU, because the load generator shares the machine with
+//! the servers.
 //!
-//! It implements only the subset of HTTP/2 that the measured servers use. A request must fit in the flow-control window of its stream. All requests of a connection have the same headers, which HPACK compresses to one byte each after the first request.
+//! It implements only the subset of HTTP/2 that the measured servers use. A request must fit in the
+//! flow-control window of its stream. All requests of a connection have the same headers, which
+//! HPACK compresses to one byte each after the first request.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -92,7 +95,8 @@ pub(crate) struct GrpcConnection {
     parsed: usize,
     /// The bytes of DATA frames received since the last WINDOW_UPDATE.
     received: usize,
-    /// The calls in the order of their streams, starting at the oldest one in flight. A finished call is `None`.
+    /// The calls in the order of their streams, starting at the oldest one in flight. A finished
+    /// call is `None`.
     calls: VecDeque<Option<PendingUnaryCall>>,
     next_stream: u32,
     /// The response buffers of finished calls, for reuse.
@@ -147,7 +151,9 @@ impl GrpcConnection {
         }
     }
 
-    /// Keeps `callers` calls in flight. `next` receives a caller's number and the response to its previous call, and returns its next request, or `None` to stop that caller. Returns the number of calls made.
+    /// Keeps `callers` calls in flight. `next` receives a caller's number and the response to its
+    /// previous call, and returns its next request, or `None` to stop that caller. Returns the
+    /// number of calls made.
     pub(crate) async fn run(
         &mut self,
         callers: usize,
@@ -182,7 +188,8 @@ impl GrpcConnection {
         self.calls.push_back(Some(PendingUnaryCall { tag, response }));
     }
 
-    /// Returns the number of calls from the oldest one in flight to the newest, including finished calls between them.
+    /// Returns the number of calls from the oldest one in flight to the newest, including finished
+    /// calls between them.
     pub(crate) fn backlog(&self) -> usize {
         self.calls.len()
     }
@@ -231,7 +238,8 @@ impl GrpcConnection {
         Ok(None)
     }
 
-    /// Returns the next DATA or HEADERS frame in the input, and handles the control frames before it.
+    /// Returns the next DATA or HEADERS frame in the input, and handles the control frames before
+    /// it.
     fn next_frame(&mut self) -> Result<Option<ReceivedFrame>> {
         while let Some(&[high, middle, low, kind, flags, a, b, c, d]) =
             self.input[self.parsed..].first_chunk()
@@ -256,8 +264,9 @@ impl GrpcConnection {
                 PING if flags & ACK == 0 => write(&mut self.output, PING, ACK, 0, &[payload]),
                 WINDOW_UPDATE if stream == 0 => {
                     self.window += payload.get_u32() as usize;
-                    while let Some(frame) =
-                        self.held.pop_front_if(|held_frame| held_frame.len() - FRAME_PREFIX <= self.window)
+                    while let Some(frame) = self
+                        .held
+                        .pop_front_if(|held_frame| held_frame.len() - FRAME_PREFIX <= self.window)
                     {
                         self.window -= frame.len() - FRAME_PREFIX;
                         self.output.extend_from_slice(&frame);
@@ -324,7 +333,8 @@ pub(crate) struct GrpcStream {
     connection: GrpcConnection,
     /// The calls, from the oldest on.
     calls: Vec<StreamingCall>,
-    /// The index of the call that received the latest frame. No other call has a complete message buffered.
+    /// The index of the call that received the latest frame. No other call has a complete message
+    /// buffered.
     current: usize,
 }
 
@@ -398,9 +408,11 @@ impl GrpcStream {
     }
 }
 
-/// Returns the HPACK-encoded headers of the first request, which adds them to the dynamic table, and of all later requests, which refer to that table.
+/// Returns the HPACK-encoded headers of the first request, which adds them to the dynamic table,
+/// and of all later requests, which refer to that table.
 fn headers(endpoint: &BenchEndpoint, path: &str) -> [Vec<u8>; 2] {
-    /// The index of the newest entry of the dynamic table, with the bit that marks an indexed field.
+    /// The index of the newest entry of the dynamic table, with the bit that marks an indexed
+    /// field.
     const NEWEST: u8 = 0x80 | 62;
     let text = |text: &str| {
         let mut bytes = vec![text.len().min(127) as u8];
@@ -410,7 +422,8 @@ fn headers(endpoint: &BenchEndpoint, path: &str) -> [Vec<u8>; 2] {
         [&bytes, text.as_bytes()].concat()
     };
 
-    // `:method: POST` and `:scheme` are in HPACK's static table, as are the names of the first three added headers.
+    // `:method: POST` and `:scheme` are in HPACK's static table, as are the names of the first
+    // three added headers.
     let fixed = vec![0x83, if endpoint.tls.is_some() { 0x87 } else { 0x86 }];
     let mut added = vec![
         [vec![0x44], text(path)].concat(),
@@ -418,13 +431,16 @@ fn headers(endpoint: &BenchEndpoint, path: &str) -> [Vec<u8>; 2] {
         [vec![0x5f], text("application/grpc")].concat(),
         [vec![0x40], text("te"), text("trailers")].concat(),
     ];
-    added.extend(endpoint.token.iter().map(|token| [vec![0x40], text("token"), text(token)].concat()));
+    added.extend(
+        endpoint.token.iter().map(|token| [vec![0x40], text("token"), text(token)].concat()),
+    );
 
     let numbers = (0..added.len() as u8).rev().map(|age| NEWEST + age).collect();
     [[fixed.clone(), added.concat()].concat(), [fixed, numbers].concat()]
 }
 
-/// Writes the first frames of a connection, which grant the peer the largest possible flow-control windows.
+/// Writes the first frames of a connection, which grant the peer the largest possible flow-control
+/// windows.
 pub(crate) fn open_windows(output: &mut Vec<u8>) {
     write(output, SETTINGS, 0, 0, &[&STREAM_WINDOW.to_be_bytes(), &WINDOW_BYTES.to_be_bytes()]);
     write(output, WINDOW_UPDATE, 0, 0, &[&(WINDOW_BYTES - FIRST_WINDOW_BYTES).to_be_bytes()]);

@@ -16,7 +16,7 @@ use mokv::proto::etcdserverpb::{
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use crate::http2::{self, GrpcConnection, BenchEndpoint};
+use crate::http2::{self, BenchEndpoint, GrpcConnection};
 use crate::store::BenchStore;
 use crate::{Result, load};
 
@@ -45,7 +45,8 @@ pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(crate) const PIPELINE: &str = "/mokv.v1.Pipeline/Run";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
-/// A kind of call. The variants are ordered by how much background work they cause afterwards, and all reads precede all writes.
+/// A kind of call. The variants are ordered by how much background work they cause afterwards, and
+/// all reads precede all writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CallWorkload {
     Get,
@@ -100,14 +101,18 @@ impl CallWorkload {
         }
     }
 
-    /// Encodes the request for `key` into `message`, replacing its contents. Only `Update` uses `revisions`, the keys' last known revisions.
+    /// Encodes the request for `key` into `message`, replacing its contents. Only `Update` uses
+    /// `revisions`, the keys' last known revisions.
     ///
     /// Both APIs have the key in field 1, and the value or the end of the range in field 2.
     pub(crate) fn request(self, key: usize, revisions: &[Cell<i64>], message: &mut Vec<u8>) {
         message.clear();
         match self {
             CallWorkload::Get | CallWorkload::ApiGet => fields(&[&digits(key)], message),
-            CallWorkload::Put | CallWorkload::ApiSet | CallWorkload::LargePut | CallWorkload::MixedPut => {
+            CallWorkload::Put
+            | CallWorkload::ApiSet
+            | CallWorkload::LargePut
+            | CallWorkload::MixedPut => {
                 fields(&[&digits(key), self.value(key)], message);
             }
             CallWorkload::Page => {
@@ -131,16 +136,22 @@ impl CallWorkload {
         }
     }
 
-    /// Checks the response to the request for `key`. Puts always pass, because the caller checks them through the store's revision.
+    /// Checks the response to the request for `key`. Puts always pass, because the caller checks
+    /// them through the store's revision.
     pub(crate) fn check(self, key: usize, revisions: &[Cell<i64>], response: &[u8]) -> Result<()> {
         let is_valid = match self {
-            CallWorkload::Put | CallWorkload::ApiSet | CallWorkload::LargePut | CallWorkload::MixedPut => true,
+            CallWorkload::Put
+            | CallWorkload::ApiSet
+            | CallWorkload::LargePut
+            | CallWorkload::MixedPut => true,
             CallWorkload::Get | CallWorkload::StaleGet => response.len() > PAYLOAD_BYTES,
             CallWorkload::ApiGet => response.len() > VALUE.len(),
             CallWorkload::Page => response.len() > PAGE_KEYS * PAYLOAD_BYTES,
             CallWorkload::List => response.len() > LIST_KEYS * PAYLOAD_BYTES,
             CallWorkload::ObjectList => response.len() > OBJECTS.len() * OBJECT_BYTES,
-            CallWorkload::Replace | CallWorkload::ObjectReplace => TxnResponse::decode(response)?.succeeded,
+            CallWorkload::Replace | CallWorkload::ObjectReplace => {
+                TxnResponse::decode(response)?.succeeded
+            }
             CallWorkload::Update => {
                 let response = TxnResponse::decode(response)?;
                 revisions[key].set(response.header.unwrap_or_default().revision);
@@ -187,7 +198,10 @@ pub(crate) fn put_all(
 }
 
 /// Returns the revision of the store, and those of its first `keys` keys.
-pub(crate) async fn revisions(member: &BenchEndpoint, keys: usize) -> Result<(i64, Vec<Cell<i64>>)> {
+pub(crate) async fn revisions(
+    member: &BenchEndpoint,
+    keys: usize,
+) -> Result<(i64, Vec<Cell<i64>>)> {
     let range_end = name(keys.max(1)).into();
     let request = RangeRequest { range_end, keys_only: true, ..range(0) }.encode_to_vec();
     let response = GrpcConnection::open(member, RANGE).await?.call(&request).await?;
@@ -222,7 +236,8 @@ pub(crate) fn replace(key: usize, value: &'static [u8]) -> TxnRequest {
     request
 }
 
-/// Appends `values` to `message` as length-delimited protobuf fields with the numbers 1, 2 and so on.
+/// Appends `values` to `message` as length-delimited protobuf fields with the numbers 1, 2 and so
+/// on.
 pub(crate) fn fields(values: &[&[u8]], message: &mut Vec<u8>) {
     for (number, value) in (1..).zip(values) {
         encode_key(number, WireType::LengthDelimited, message);

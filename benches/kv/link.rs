@@ -1,4 +1,5 @@
-//! A TCP proxy that adds latency and limits bandwidth, like a link between distant sites. It drops no data.
+//! A TCP proxy that adds latency and limits bandwidth, like a link between distant sites. It drops
+//! no data.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -50,7 +51,8 @@ impl DelayProxy {
     }
 }
 
-/// Starts a proxy to `target` with a round trip of [`FAR`] for all callers, and returns its address.
+/// Starts a proxy to `target` with a round trip of [`FAR`] for all callers, and returns its
+/// address.
 pub(crate) fn distant(target: String) -> Result<String> {
     counted(target, RoundTripCounter::default())
 }
@@ -60,7 +62,9 @@ pub(crate) fn counted(target: String, trips: RoundTripCounter) -> Result<String>
     listen(target, trips, |_| Some(|| LinkSpeed { round_trip: FAR, ..LinkSpeed::default() }))
 }
 
-/// Counts sequential round trips with a Lamport clock for each side of the proxy: the callers, and the server. Forwarded bytes carry their sender's clock plus one, so concurrent calls count as one round trip.
+/// Counts sequential round trips with a Lamport clock for each side of the proxy: the callers, and
+/// the server. Forwarded bytes carry their sender's clock plus one, so concurrent calls count as
+/// one round trip.
 #[derive(Clone, Default)]
 pub(crate) struct RoundTripCounter([Arc<AtomicU64>; 2]);
 
@@ -75,7 +79,8 @@ impl RoundTripCounter {
     }
 }
 
-/// Starts a proxy to `target`, and returns its address. For each connection, `admit` returns a function that gives its current speed, or `None` to close it.
+/// Starts a proxy to `target`, and returns its address. For each connection, `admit` returns a
+/// function that gives its current speed, or `None` to close it.
 fn listen<R>(
     target: String,
     trips: RoundTripCounter,
@@ -129,7 +134,8 @@ fn forward(
     });
 }
 
-/// Returns the id of the process at the other end of `socket`. The IP address cannot identify a caller, because all use loopback.
+/// Returns the id of the process at the other end of `socket`. The IP address cannot identify a
+/// caller, because all use loopback.
 fn calling_process(socket: &TcpStream) -> Option<u32> {
     let filter = format!("src {} dst {}", socket.peer_addr().ok()?, socket.local_addr().ok()?);
     let output = Command::new("ss").args(["--tcp", "--numeric", "--processes", &filter]).output();

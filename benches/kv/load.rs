@@ -13,17 +13,19 @@ use nix::time::ClockId;
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::Result;
-use crate::http2::{GrpcConnection, BenchEndpoint};
-use crate::keys::{self, KEYS, CallWorkload};
+use crate::http2::{BenchEndpoint, GrpcConnection};
+use crate::keys::{self, CallWorkload, KEYS};
 use crate::store::BenchStore;
 
-/// The time by which work may exceed its planned duration. Without this limit, a lost response would hang the benchmark.
+/// The time by which work may exceed its planned duration. Without this limit, a lost response
+/// would hang the benchmark.
 const GRACE: Duration = Duration::from_mins(2);
 /// The planned time for a fixed volume of puts.
 const VOLUME_LIMIT: Duration = Duration::from_mins(5);
 /// The warm-up lasts for the duration of a measurement divided by this number.
 pub(crate) const WARM_UP_DIVISOR: u32 = 10;
-/// The maximum number of calls in flight on one connection of an open loop. mökv allows 1,024 streams.
+/// The maximum number of calls in flight on one connection of an open loop. mökv allows 1,024
+/// streams.
 const MAX_BACKLOG: usize = 1000;
 /// The maximum delay of tokio's timer on an idle machine. The timer rounds to milliseconds twice.
 const TIMER_LAG: Duration = Duration::from_millis(2);
@@ -44,7 +46,9 @@ pub(crate) struct LoadShape {
 pub(crate) enum ArrivalPattern {
     /// Calls start at even intervals. Latency is measured from the planned start time.
     Even,
-    /// Calls start as a Poisson process. Latency is measured from sending the request, but from no later than [`TIMER_LAG`] after the planned time, so that it includes any wait for a full backlog.
+    /// Calls start as a Poisson process. Latency is measured from sending the request, but from no
+    /// later than [`TIMER_LAG`] after the planned time, so that it includes any wait for a full
+    /// backlog.
     Random,
 }
 
@@ -113,8 +117,13 @@ impl LoadShape {
         })
     }
 
-    /// Like `measure`, but makes puts of about `bytes` in total, without a warm-up. The CPU time includes the background work that the puts cause, such as finishing a snapshot.
-    pub(crate) fn measure_volume(self, store: &BenchStore, bytes: usize) -> Result<LoadMeasurement<1>> {
+    /// Like `measure`, but makes puts of about `bytes` in total, without a warm-up. The CPU time
+    /// includes the background work that the puts cause, such as finishing a snapshot.
+    pub(crate) fn measure_volume(
+        self,
+        store: &BenchStore,
+        bytes: usize,
+    ) -> Result<LoadMeasurement<1>> {
         let all_bytes: usize = (0..self.keys).map(|key| self.workload.value(key).len()).sum();
         let each = bytes / (all_bytes / self.keys) / self.connections;
         let endpoints = store.endpoints()?;
@@ -131,7 +140,8 @@ impl LoadShape {
         })
     }
 
-    /// Checks that the store's revision has advanced by one for each of `calls` writes, or not at all for reads. `written` is the actual advance.
+    /// Checks that the store's revision has advanced by one for each of `calls` writes, or not at
+    /// all for reads. `written` is the actual advance.
     pub(crate) fn check_writes(self, calls: usize, written: i64) -> Result<()> {
         let answered = if self.workload.writes() { calls } else { 0 };
         if written != answered as i64 {
@@ -140,7 +150,8 @@ impl LoadShape {
         Ok(())
     }
 
-    /// Measures the CPU time of all servers and the median latency at a fixed rate, for twice the `duration`. The calls go to the members in round-robin order, the leader first.
+    /// Measures the CPU time of all servers and the median latency at a fixed rate, for twice the
+    /// `duration`. The calls go to the members in round-robin order, the leader first.
     pub(crate) fn measure_at(
         self,
         store: &BenchStore,
@@ -169,7 +180,8 @@ impl LoadShape {
         closed_loop(self.clients(connections, Rc::default()), duration, clocks).await
     }
 
-    /// Starts calls at a fixed rate until `end` completes, without waiting for earlier responses. Returns their latencies.
+    /// Starts calls at a fixed rate until `end` completes, without waiting for earlier responses.
+    /// Returns their latencies.
     pub(crate) async fn open_loop(
         self,
         endpoints: &[BenchEndpoint],
@@ -179,13 +191,18 @@ impl LoadShape {
         let clients = self.clients(self.connect(endpoints).await?, Rc::default());
         let began = Instant::now();
         let ended = Rc::new(Cell::new(None));
-        let loops =
-            join(clients.into_iter().map(|client| client.open_loop(began, per_second, ended.clone())));
+        let loops = join(
+            clients.into_iter().map(|client| client.open_loop(began, per_second, ended.clone())),
+        );
         let end = async { end.await.map(|()| ended.set(Some(Instant::now()))) };
         Ok(tokio::try_join!(loops, end)?.0.concat())
     }
 
-    fn clients(self, connections: Vec<GrpcConnection>, revisions: Rc<[Cell<i64>]>) -> Vec<LoadClient> {
+    fn clients(
+        self,
+        connections: Vec<GrpcConnection>,
+        revisions: Rc<[Cell<i64>]>,
+    ) -> Vec<LoadClient> {
         let client = |(number, connection)| LoadClient {
             connection,
             number,
@@ -266,7 +283,8 @@ impl LoadClient {
     /// Sends a new request after each response, until `end`.
     async fn closed_loop(mut self, start: Instant, end: LoopEnd) -> Result<LoadClient> {
         let now = Instant::now();
-        let mut sent: Vec<_> = (0..self.load.calls).map(|caller| (self.send(caller as u64), now)).collect();
+        let mut sent: Vec<_> =
+            (0..self.load.calls).map(|caller| (self.send(caller as u64), now)).collect();
 
         while self.connection.backlog() > 0 {
             self.connection.flush().await?;
@@ -341,7 +359,8 @@ impl LoadClient {
         let mut below = |bound: usize| self.prng.below(bound as u64) as usize;
         let callers = connections * calls;
         let key = match workload {
-            // Partition the keys among the callers, so that no update fails because of another caller.
+            // Partition the keys among the callers, so that no update fails because of another
+            // caller.
             CallWorkload::Update => {
                 below(keys / callers) * callers + self.number * calls + tag as usize
             }
@@ -381,7 +400,8 @@ pub(crate) fn quantile_ms(latencies: &mut [Duration], share: f64) -> f64 {
     latencies.select_nth_unstable(rank - 1).1.as_secs_f64() * 1e3
 }
 
-/// Returns a generator with a new seed. With a repeated seed, a measurement would pick the same keys as the previous one, which are still in the CPU caches.
+/// Returns a generator with a new seed. With a repeated seed, a measurement would pick the same
+/// keys as the previous one, which are still in the CPU caches.
 pub(crate) fn fresh_prng() -> Prng {
     static SEED: AtomicU64 = AtomicU64::new(0);
     Prng::new(SEED.fetch_add(1, Ordering::Relaxed))

@@ -24,7 +24,8 @@ pub(crate) fn describe(data: &Path) -> Result<String> {
 fn processor() -> Result<String> {
     let info = fs::read_to_string("/proc/cpuinfo")?;
     let model = info.lines().find(|line| line.starts_with("model name"));
-    let name = model.and_then(|line| line.split_once(": ")).map_or("unknown processor", |field| field.1);
+    let name =
+        model.and_then(|line| line.split_once(": ")).map_or("unknown processor", |field| field.1);
     Ok(name.to_owned())
 }
 
@@ -43,13 +44,15 @@ fn file_system(path: &Path) -> Result<String> {
 /// The CPU time of all processors since boot, in clock ticks.
 pub(crate) struct CpuTicks {
     all: u64,
-    /// Steal time: the ticks in which a processor had work, but the host of this virtual machine ran something else.
+    /// Steal time: the ticks in which a processor had work, but the host of this virtual machine
+    /// ran something else.
     stolen: u64,
 }
 
 impl CpuTicks {
     pub(crate) fn now() -> Result<CpuTicks> {
-        // The first line has user, nice, system, idle, iowait, irq, softirq and steal; see proc_stat(5).
+        // The first line has user, nice, system, idle, iowait, irq, softirq and steal; see
+        // proc_stat(5).
         let stat = fs::read_to_string("/proc/stat")?;
         let fields = stat.split_whitespace().skip(1).take(8).map(str::parse);
         let ticks: Vec<u64> = fields.collect::<std::result::Result<_, _>>()?;

@@ -1,6 +1,8 @@
-//! Benchmarks that compare mökv with etcd or with another build of mökv, each with three members on this machine.
+//! Benchmarks that compare mökv with etcd or with another build of mökv, each with three members on
+//! this machine.
 //!
-//! `make bench` runs the benchmarks in `parts`, and docs/performance.md describes the method. To keep the comparison fair:
+//! `make bench` runs the benchmarks in `parts`, and docs/performance.md describes the method. To
+//! keep the comparison fair:
 //!
 //! - Both stores get the same bytes from the same load generator.
 //! - Both use their defaults: puts are durable on a majority, and reads are linearizable.
@@ -95,15 +97,19 @@ fn main() -> ExitCode {
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Installs a panic hook that kills the child processes. A release build aborts on a panic, so no destructor would stop the servers.
+/// Installs a panic hook that kills the child processes. A release build aborts on a panic, so no
+/// destructor would stop the servers.
 fn kill_children_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         report(info);
         for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
             let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-            for id in children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)) {
-                // Skip the process of a slow disk. It leads its own process group, and unmounts itself.
+            for id in
+                children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?))
+            {
+                // Skip the process of a slow disk. It leads its own process group, and unmounts
+                // itself.
                 if getpgid(Some(id)) != Ok(id) {
                     let _has_ended = kill_process(id, Signal::KILL);
                 }

@@ -12,8 +12,14 @@ use mokv_test_support::ports::free_ports;
 use crate::Result;
 use crate::store::{self, BenchStore};
 
-/// Starts three members of `binary` with empty directories in `data`, and waits until all are voters. With TLS, they also accept plaintext, which the benchmark's control calls use.
-pub(crate) fn start(name: &'static str, binary: &OsStr, data: &Path, tls: bool) -> Result<BenchStore> {
+/// Starts three members of `binary` with empty directories in `data`, and waits until all are
+/// voters. With TLS, they also accept plaintext, which the benchmark's control calls use.
+pub(crate) fn start(
+    name: &'static str,
+    binary: &OsStr,
+    data: &Path,
+    tls: bool,
+) -> Result<BenchStore> {
     start_with(name, binary, &[], data, tls)
 }
 

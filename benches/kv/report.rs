@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// The figures of a run, by row, figure and store. A figure that was not measured is NaN, and so is everything computed from it. Its table cell stays empty.
+/// The figures of a run, by row, figure and store. A figure that was not measured is NaN, and so is
+/// everything computed from it. Its table cell stays empty.
 #[derive(Default)]
 pub(crate) struct FigureReport {
     rounds: BTreeMap<String, BTreeMap<String, BTreeMap<String, Vec<f64>>>>,
@@ -15,7 +16,8 @@ pub(crate) struct FigureReport {
 impl FigureReport {
     /// Adds the figures of one round.
     pub(crate) fn record(&mut self, row: &str, store: &str, figures: &[(&str, f64)]) {
-        let formatted: Vec<_> = figures.iter().map(|pair| format!("{} {}", pair.0, number(pair.1))).collect();
+        let formatted: Vec<_> =
+            figures.iter().map(|pair| format!("{} {}", pair.0, number(pair.1))).collect();
         eprintln!("  {row}, {store}: {}", formatted.join(", "));
         for (figure, value) in figures {
             let stores = self.rounds.entry(row.into()).or_default().entry((*figure).into());
@@ -23,7 +25,8 @@ impl FigureReport {
         }
     }
 
-    /// Records the steal time during a benchmark. Above a few percent, the benchmark's latencies are unreliable.
+    /// Records the steal time during a benchmark. Above a few percent, the benchmark's latencies
+    /// are unreliable.
     pub(crate) fn steal_time(&mut self, part: &str, percent: f64) {
         self.record(part, "machine", &[("steal_percent", percent)]);
         let text = format!("\nSteal time during `{part}`: {percent:.1}%\n");
@@ -36,7 +39,8 @@ impl FigureReport {
         rounds.map_or(f64::NAN, |values| median(values))
     }
 
-    /// Prints a table, without its empty columns. `header` has the column titles, separated by ` | `.
+    /// Prints a table, without its empty columns. `header` has the column titles, separated by
+    /// ` | `.
     pub(crate) fn table(&mut self, title: &str, header: &str, rows: &[Vec<String>]) {
         if rows.is_empty() {
             return;

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ::mokv::rpc::tls::certificates;
-use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
+use mokv_test_support::grpc::{self, RawGrpcRequest, RawGrpcResponse};
 use mokv_test_support::process::Process;
 use nix::time::ClockId;
 use nix::unistd::Pid;
@@ -31,7 +31,8 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(3);
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A cluster under test: three servers, their leader, and the store-specific functions that call them. Dropping it kills the servers.
+/// A cluster under test: three servers, their leader, and the store-specific functions that call
+/// them. Dropping it kills the servers.
 pub(crate) struct BenchStore {
     pub(crate) name: &'static str,
     pub(crate) servers: Vec<BenchServer>,
@@ -79,7 +80,8 @@ impl BenchServer {
 }
 
 impl BenchStore {
-    /// Waits for a leader among servers that were started with etcd's flags, and that listen at the addresses in `clients`.
+    /// Waits for a leader among servers that were started with etcd's flags, and that listen at the
+    /// addresses in `clients`.
     pub(crate) fn with_etcd_flags(
         name: &'static str,
         mut servers: Vec<BenchServer>,
@@ -110,7 +112,8 @@ impl BenchStore {
         Ok(all)
     }
 
-    /// Waits until the servers are idle, so that background work from earlier calls, such as a snapshot, has finished. Gives up after `SETTLE_LIMIT`.
+    /// Waits until the servers are idle, so that background work from earlier calls, such as a
+    /// snapshot, has finished. Gives up after `SETTLE_LIMIT`.
     pub(crate) fn settle(&self) -> Result<()> {
         let end = Instant::now() + SETTLE_LIMIT;
         loop {
@@ -126,7 +129,8 @@ impl BenchStore {
         self.servers.iter_mut().for_each(|server| server.process.signal(signal));
     }
 
-    /// Pauses all servers with SIGSTOP until [`BenchStore::resume`], so that they do not disturb the measurement of another store.
+    /// Pauses all servers with SIGSTOP until [`BenchStore::resume`], so that they do not disturb
+    /// the measurement of another store.
     pub(crate) fn pause(&mut self) {
         self.signal(Signal::STOP);
     }
@@ -142,7 +146,8 @@ impl BenchStore {
         Ok(())
     }
 
-    /// Returns the file name of each member's newest complete snapshot. Newer snapshots have greater names.
+    /// Returns the file name of each member's newest complete snapshot. Newer snapshots have
+    /// greater names.
     pub(crate) fn newest_snapshots(&self) -> Result<Vec<Option<String>>> {
         let newest = |server: &BenchServer| {
             let directory = server.directory();
@@ -185,7 +190,8 @@ impl BenchStore {
     /// Returns the `/proc` directory of the thread of the leader's executor `number`.
     pub(crate) fn leader_executor(&self, number: usize) -> Result<PathBuf> {
         let name = format!("mokv-{number}");
-        // Take the first match. Threads are listed oldest first, and threads that an executor starts may inherit its name.
+        // Take the first match. Threads are listed oldest first, and threads that an executor
+        // starts may inherit its name.
         for thread in fs::read_dir(format!("/proc/{}/task", self.leader_process()?))? {
             let thread = thread?.path();
             if fs::read_to_string(thread.join("comm")).unwrap_or_default().trim_end() == name {
@@ -214,7 +220,8 @@ impl BenchStore {
 
 impl Drop for BenchStore {
     fn drop(&mut self) {
-        // A build instrumented for PGO writes its profile only on a clean exit, so resume the servers and stop them gracefully.
+        // A build instrumented for PGO writes its profile only on a clean exit, so resume the
+        // servers and stop them gracefully.
         if env::var_os("LLVM_PROFILE_FILE").is_some() {
             self.signal(Signal::CONT);
             self.signal(Signal::TERM);
@@ -264,7 +271,8 @@ fn connector(data: &Path) -> Result<TlsConnector> {
     Ok(Arc::new(config).into())
 }
 
-/// Encodes a message whose first fields are `texts`: a key for a read, or a key and a value for a write.
+/// Encodes a message whose first fields are `texts`: a key for a read, or a key and a value for a
+/// write.
 pub(crate) fn request(texts: &[&str]) -> Vec<u8> {
     let mut message = Vec::new();
     keys::fields(&texts.iter().map(|text| text.as_bytes()).collect::<Vec<_>>(), &mut message);
@@ -326,7 +334,8 @@ pub(crate) fn wait_for_leader(
     }
 }
 
-/// Returns a memory `field` of `/proc/PID/status` in bytes: `VmRSS` is the resident size, and `VmHWM` its peak.
+/// Returns a memory `field` of `/proc/PID/status` in bytes: `VmRSS` is the resident size, and
+/// `VmHWM` its peak.
 pub(crate) fn memory_of(process: u32, field: &str) -> Result<usize> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
@@ -334,7 +343,8 @@ pub(crate) fn memory_of(process: u32, field: &str) -> Result<usize> {
     Ok(kib.parse::<usize>()? << 10)
 }
 
-/// Returns the CPU time of all threads of a process. Reads the process's CPU clock, because the ticks in `/proc` are too coarse.
+/// Returns the CPU time of all threads of a process. Reads the process's CPU clock, because the
+/// ticks in `/proc` are too coarse.
 pub(crate) fn cpu_of(process: u32) -> Result<Duration> {
     Ok(ClockId::pid_cpu_clock_id(Pid::from_raw(process.cast_signed()))?.now()?.into())
 }

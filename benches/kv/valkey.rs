@@ -1,4 +1,5 @@
-//! Runs Valkey for comparison, and loads it with pipelined commands. It has two replicas, and each server syncs every write.
+//! Runs Valkey for comparison, and loads it with pipelined commands. It has two replicas, and each
+//! server syncs every write.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -11,7 +12,7 @@ use mokv_test_support::process::Process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::keys::{self, KEYS, VALUE, CallWorkload};
+use crate::keys::{self, CallWorkload, KEYS, VALUE};
 use crate::store::BenchServer;
 use crate::{Result, load, store};
 
@@ -72,7 +73,9 @@ impl ValkeyCluster {
         calls: u64,
         duration: Duration,
     ) -> Result<[(&'static str, f64); 2]> {
-        let cpu = || self.servers.iter().map(|server| store::cpu_of(server.id())).sum::<Result<Duration>>();
+        let cpu = || {
+            self.servers.iter().map(|server| store::cpu_of(server.id())).sum::<Result<Duration>>()
+        };
         let began = Instant::now();
         let before = cpu()?;
         let depth = calls.min(DEPTH);
@@ -104,7 +107,8 @@ impl ValkeyCluster {
     }
 }
 
-/// A single Valkey server without replicas, whose keys are all in its snapshot. That is Valkey's fastest way to restart.
+/// A single Valkey server without replicas, whose keys are all in its snapshot. That is Valkey's
+/// fastest way to restart.
 pub(crate) struct SnapshotValkey {
     server: BenchServer,
     addr: String,
@@ -114,7 +118,10 @@ pub(crate) struct SnapshotValkey {
 
 impl SnapshotValkey {
     /// Starts the server, and saves a value for each name.
-    pub(crate) fn start(data: &Path, names: impl Iterator<Item = String>) -> Result<SnapshotValkey> {
+    pub(crate) fn start(
+        data: &Path,
+        names: impl Iterator<Item = String>,
+    ) -> Result<SnapshotValkey> {
         store::empty_directory(data)?;
         let port = free_ports(1)[0].to_string();
         let mut command = Command::new("valkey-server");
@@ -143,7 +150,8 @@ impl SnapshotValkey {
         let began = Instant::now();
         self.server.start()?;
 
-        // Read only the first byte of the reply. While the server is loading, it replies with an error that is shorter than a value.
+        // Read only the first byte of the reply. While the server is loading, it replies with an
+        // error that is shorter than a value.
         store::retry(|| {
             let mut socket = std::net::TcpStream::connect(&self.addr)?;
             let mut kind = [0];

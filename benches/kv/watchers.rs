@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::try_join;
 
 use crate::Result;
-use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
+use crate::http2::{BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::{PUT, name, put};
 use crate::load::join;
 
@@ -62,7 +62,10 @@ impl WatcherGroup {
     }
 
     /// Waits until the member has confirmed each watcher.
-    async fn confirm(mut stream: GrpcStream, watched: Vec<(bytes::Bytes, i64)>) -> Result<WatcherGroup> {
+    async fn confirm(
+        mut stream: GrpcStream,
+        watched: Vec<(bytes::Bytes, i64)>,
+    ) -> Result<WatcherGroup> {
         for _ in &watched {
             let response: WatchResponse = stream.receive().await?;
             assert!(response.created && !response.canceled, "a watch was refused: {response:?}");
@@ -90,7 +93,8 @@ impl WatcherGroup {
     }
 }
 
-/// Puts `key` at the leader for `duration`, one call at a time. Returns, for each put, the time from sending it until all watchers have its event.
+/// Puts `key` at the leader for `duration`, one call at a time. Returns, for each put, the time
+/// from sending it until all watchers have its event.
 pub(crate) async fn delays(
     leader: &BenchEndpoint,
     mut streams: Vec<WatcherGroup>,

@@ -1,18 +1,25 @@
-//! Adapts the size of pages and batches, and the number of requests in flight, to the speed of the network.
+//! Adapts the size of pages and batches, and the number of requests in flight, to the speed of the
+//! network.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// A response counts as quick if it takes at most this much longer than the shortest round trip, even if that round trip is tiny.
+/// A response counts as quick if it takes at most this much longer than the shortest round trip,
+/// even if that round trip is tiny.
 const MIN_TRANSFER_TIME: Duration = Duration::from_millis(250);
-/// A response never counts as quick if it takes this much longer than the shortest round trip. The cap bounds the delay of the requests that are queued behind it.
+/// A response never counts as quick if it takes this much longer than the shortest round trip. The
+/// cap bounds the delay of the requests that are queued behind it.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
-/// The largest factor by which one response can raise the limit. A rate limiter on the path lets a first burst through at full speed, so a single quick response may overstate the bandwidth.
+/// The largest factor by which one response can raise the limit. A rate limiter on the path lets a
+/// first burst through at full speed, so a single quick response may overstate the bandwidth.
 const MAX_GROWTH: f64 = 4.0;
 
 /// A limit on the size of a transfer, in any unit, that adapts to the time that responses take.
 ///
-/// The limit starts at the smallest size, grows while responses are quick, and halves after a slow response. A response is quick if it takes at most about five times the shortest round trip, so the link to a distant server is kept busy too. The limit never grows to a size that would need more than 40% of the timeout at the observed rate.
+/// The limit starts at the smallest size, grows while responses are quick, and halves after a slow
+/// response. A response is quick if it takes at most about five times the shortest round trip, so
+/// the link to a distant server is kept busy too. The limit never grows to a size that would need
+/// more than 40% of the timeout at the observed rate.
 ///
 /// ```
 /// use std::time::Duration;
@@ -52,7 +59,10 @@ impl AdaptiveLimit {
 
     /// Adapts the limit to a response that took `elapsed`.
     ///
-    /// `limit` is the value that the limit had when the request was sent. `size` is the amount that was transferred, including the earlier requests that were in flight at that time. The new limit is derived from these two, so the responses to one window of concurrent requests change it only once.
+    /// `limit` is the value that the limit had when the request was sent. `size` is the amount that
+    /// was transferred, including the earlier requests that were in flight at that time. The new
+    /// limit is derived from these two, so the responses to one window of concurrent requests
+    /// change it only once.
     pub fn observe(&mut self, limit: usize, size: usize, elapsed: Duration) {
         let round_trip = self.shortest_round_trip.map_or(elapsed, |shortest| shortest.min(elapsed));
         self.shortest_round_trip = Some(round_trip);
@@ -60,12 +70,14 @@ impl AdaptiveLimit {
         let quick_threshold = (round_trip + transfer_time).min(self.timeout / 5 * 2);
 
         if elapsed <= quick_threshold {
-            // Assumes that all of `elapsed` was transfer time. That underestimates the bandwidth, which is the safe direction.
+            // Assumes that all of `elapsed` was transfer time. That underestimates the bandwidth,
+            // which is the safe direction.
             let growth = quick_threshold.div_duration_f64(elapsed).min(MAX_GROWTH);
             let grown = (size as f64 * growth) as usize;
             self.limit = self.limit.max(grown).min(*self.range.end());
         } else if limit <= *self.range.start() {
-            // The request already had the smallest size, so the delay must come from a longer round trip, as after a failover to a distant member.
+            // The request already had the smallest size, so the delay must come from a longer round
+            // trip, as after a failover to a distant member.
             self.shortest_round_trip = Some(elapsed);
         } else if elapsed > quick_threshold * 3 / 2 {
             self.limit = self.limit.min(limit / 2).max(*self.range.start());
@@ -90,7 +102,8 @@ mod tests {
         AdaptiveLimit::new(SMALLEST..=LARGEST, TIMEOUT)
     }
 
-    /// Simulates sequential requests on a link. Returns the longest response time, and the fraction of the time in which the link was busy.
+    /// Simulates sequential requests on a link. Returns the longest response time, and the fraction
+    /// of the time in which the link was busy.
     fn transfer(limit: &mut AdaptiveLimit, kbits: f64, round_trip_ms: u64) -> (Duration, f64) {
         let mut longest = Duration::ZERO;
         let mut busy = Duration::ZERO;

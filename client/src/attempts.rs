@@ -8,24 +8,26 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::Client;
-use crate::connection::{MemberConnection, ClusterIdentity};
-use crate::failure::{Error, AttemptFailure, CallKind, never_sent};
-use crate::login::{SharedLogin, LoginSession};
+use crate::connection::{ClusterIdentity, MemberConnection};
+use crate::failure::{AttemptFailure, CallKind, Error, never_sent};
+use crate::login::{LoginSession, SharedLogin};
 use crate::options::Options;
 use crate::pool::MEMBER_REFRESH_INTERVAL;
 use crate::proto::api::GetServersResponse;
 use crate::proto::api::kv_client::KvClient;
 use crate::request::CallAttempt;
-use crate::transfer::{MonitoredChannel, AttemptTimeouts};
+use crate::transfer::{AttemptTimeouts, MonitoredChannel};
 
 /// The delay before the first retry of a call. It doubles with each retry.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(5);
-/// The longest delay between two attempts. It is short, so that the client soon notices the end of an election, which takes a few hundred milliseconds.
+/// The longest delay between two attempts. It is short, so that the client soon notices the end of
+/// an election, which takes a few hundred milliseconds.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for refreshing the member list between two attempts of a call.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The most logins within one attempt. Each change of users or roles invalidates all JWTs, and a script can make several such changes in a row.
+/// The most logins within one attempt. Each change of users or roles invalidates all JWTs, and a
+/// script can make several such changes in a row.
 pub(crate) const MAX_LOGINS: u32 = 8;
 
 /// The first attempt of a call, if the caller has already chosen its member or has already made it.
@@ -45,19 +47,22 @@ enum AddressSource {
 }
 
 impl Client {
-    /// Makes a call with retries. Afterwards, refreshes the member list in the background if it is old.
+    /// Makes a call with retries. Afterwards, refreshes the member list in the background if it is
+    /// old.
     pub(crate) async fn call<T, F, Fut>(&self, kind: CallKind, send: F) -> Result<T, Error>
     where
         F: Fn(CallAttempt) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
         let result = self.call_with_retries(kind, send).await;
-        // Refresh only after the call. The first response binds the client to a cluster, and an earlier refresh would race with the first call for that choice.
+        // Refresh only after the call. The first response binds the client to a cluster, and an
+        // earlier refresh would race with the first call for that choice.
         self.refresh_in_background();
         result
     }
 
-    /// Runs `send` on one member after another, until it succeeds, fails in a way that must not be retried, or times out.
+    /// Runs `send` on one member after another, until it succeeds, fails in a way that must not be
+    /// retried, or times out.
     pub(crate) async fn call_with_retries<T, F, Fut>(
         &self,
         kind: CallKind,
@@ -70,7 +75,8 @@ impl Client {
         self.continue_call(None, kind, Instant::now() + self.pool.options().timeout, send).await
     }
 
-    /// Runs the retry loop of a call until `deadline`. `first` is set if the first attempt already has a member, or has already failed.
+    /// Runs the retry loop of a call until `deadline`. `first` is set if the first attempt already
+    /// has a member, or has already failed.
     pub(crate) async fn continue_call<T, F, Fut>(
         &self,
         mut first: Option<FirstAttempt>,
@@ -108,7 +114,8 @@ impl Client {
                 return Err(failure.into_error(kind));
             }
 
-            // The member may only have been slow, and the others may be just as slow, so double the idle timeout.
+            // The member may only have been slow, and the others may be just as slow, so double the
+            // idle timeout.
             if failure.is_timeout() {
                 limits.idle_timeout = (limits.idle_timeout * 2).min(options.timeout);
             }
@@ -119,7 +126,8 @@ impl Client {
                 Box::pin(self.refresh(Some(&addr), remaining.min(REFRESH_TIMEOUT))).await;
             }
 
-            // Stop if almost no time is left. Another attempt would only time out, and hide the real cause.
+            // Stop if almost no time is left. Another attempt would only time out, and hide the
+            // real cause.
             if Instant::now() + pause >= deadline {
                 return Err(failure.into_error(kind));
             }
@@ -128,7 +136,8 @@ impl Client {
         }
     }
 
-    /// Makes the first attempt of a read, at `addr`. If it fails, [`Client::continue_call`] can continue the call with a different request.
+    /// Makes the first attempt of a read, at `addr`. If it fails, [`Client::continue_call`] can
+    /// continue the call with a different request.
     pub(crate) async fn first_read_attempt<T, F, Fut>(
         &self,
         addr: String,
@@ -143,12 +152,15 @@ impl Client {
         let limits = AttemptTimeouts { idle_timeout: self.idle_timeout(CallKind::Read), deadline };
         let result = self.attempt_with_login(&addr, AddressSource::Pool, limits, send).await?;
 
-        // Drop a failure that is not retriable, so that the call continues: the member may accept the different request.
-        let retriable = |failure: AttemptFailure| failure.allows_retry(CallKind::Read).then_some(failure);
+        // Drop a failure that is not retriable, so that the call continues: the member may accept
+        // the different request.
+        let retriable =
+            |failure: AttemptFailure| failure.allows_retry(CallKind::Read).then_some(failure);
         Ok(result.map_err(|failure| FirstAttempt { addr, failure: retriable(failure) }))
     }
 
-    /// Returns the idle timeout for the first attempt of a call. A write gets the whole timeout, because it cannot be retried after a timeout.
+    /// Returns the idle timeout for the first attempt of a call. A write gets the whole timeout,
+    /// because it cannot be retried after a timeout.
     pub(crate) fn idle_timeout(&self, kind: CallKind) -> Duration {
         let Options { timeout, try_timeout, .. } = *self.pool.options();
         if kind == CallKind::Write { timeout } else { try_timeout.min(timeout) }
@@ -170,7 +182,8 @@ impl Client {
         result.await?.map_err(|failure| failure.into_error(kind))
     }
 
-    /// Makes a single attempt of a read at an address of the pool. Fails if the server there belongs to another cluster.
+    /// Makes a single attempt of a read at an address of the pool. Fails if the server there
+    /// belongs to another cluster.
     pub(crate) async fn read_at<T, F, Fut>(
         &self,
         addr: &str,
@@ -185,9 +198,11 @@ impl Client {
         result.await?.map_err(|failure| failure.into_error(CallKind::Read))
     }
 
-    /// Makes one attempt with the user's token. If the member rejects the token, logs in again and repeats the attempt.
+    /// Makes one attempt with the user's token. If the member rejects the token, logs in again and
+    /// repeats the attempt.
     ///
-    /// The time for logins counts towards the deadline, but not towards the idle timeout. The outer error means that `addr` is not a valid address.
+    /// The time for logins counts towards the deadline, but not towards the idle timeout. The outer
+    /// error means that `addr` is not a valid address.
     async fn attempt_with_login<T, F, Fut>(
         &self,
         addr: &str,
@@ -204,7 +219,10 @@ impl Client {
         loop {
             let session = match &self.login {
                 Some(login) => {
-                    match self.session(login, invalid_session.as_ref(), addr, source, limits.deadline).await {
+                    match self
+                        .session(login, invalid_session.as_ref(), addr, source, limits.deadline)
+                        .await
+                    {
                         Ok(session) => Some(session),
                         Err(failure) => return Ok(Err(failure.not_done())),
                     }
@@ -227,7 +245,8 @@ impl Client {
         }
     }
 
-    /// Returns a login session other than `invalid_session`, the one whose token was rejected. Logs in at `addr` if needed.
+    /// Returns a login session other than `invalid_session`, the one whose token was rejected. Logs
+    /// in at `addr` if needed.
     async fn session(
         &self,
         login: &SharedLogin,
@@ -236,13 +255,15 @@ impl Client {
         source: AddressSource,
         deadline: Instant,
     ) -> Result<Arc<LoginSession>, AttemptFailure> {
-        // The deadline of a page request can be later than the timeout, but a login must not take that long.
+        // The deadline of a page request can be later than the timeout, but a login must not take
+        // that long.
         let deadline = deadline.min(Instant::now() + self.pool.options().timeout);
 
         // Boxes this rare step, so that it does not enlarge the future of every call.
         let log_in = || {
             Box::pin(async {
-                // Hashing a password is slow by design, so the login gets half of the remaining time. The other half is left for other members.
+                // Hashing a password is slow by design, so the login gets half of the remaining
+                // time. The other half is left for other members.
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 let budget = (remaining / 2).max(self.pool.options().try_timeout).min(remaining);
                 let limits = AttemptTimeouts::until(Instant::now() + budget);
@@ -256,7 +277,8 @@ impl Client {
         session.unwrap_or_else(|_elapsed| Err(AttemptFailure::timed_out(addr)))
     }
 
-    /// Makes one attempt, after connecting and checking the cluster id if needed. The outer error means that `addr` is not a valid address.
+    /// Makes one attempt, after connecting and checking the cluster id if needed. The outer error
+    /// means that `addr` is not a valid address.
     async fn attempt_once<T, F, Fut>(
         &self,
         addr: &str,
@@ -290,7 +312,8 @@ impl Client {
 
             let failure = match transfer.with_timeouts(limits, send(attempt)).await {
                 Some(Ok(response)) => return Ok(Ok(response)),
-                // The connection had closed before the request was sent. Repeat on the new connection that the pool creates.
+                // The connection had closed before the request was sent. Repeat on the new
+                // connection that the pool creates.
                 Some(Err(status)) if connection.is_closed() && never_sent(&status) => continue,
                 Some(Err(status)) if !is_cancelled_at_deadline(&status, limits.deadline) => {
                     AttemptFailure::from_status(addr, &status)
@@ -322,34 +345,45 @@ impl Client {
         let has_tls = self.pool.options().tls.is_some();
         // Boxes this rare step, so that it does not enlarge the future of every call.
         match timeout_at(limits.end(Instant::now()), Box::pin(connection.identify())).await {
-            Ok(result) => result.map_err(|status| AttemptFailure::cannot_connect(addr, &status, has_tls)),
+            Ok(result) => {
+                result.map_err(|status| AttemptFailure::cannot_connect(addr, &status, has_tls))
+            }
             Err(_elapsed) => Err(AttemptFailure::timed_out(addr).not_done()),
         }
     }
 
-    /// Requests the cluster id at a discovered address. If that fails, the address stays unverified, and the pool does not choose it.
+    /// Requests the cluster id at a discovered address. If that fails, the address stays
+    /// unverified, and the pool does not choose it.
     pub(crate) async fn verify(&self, addr: &str) {
         if let Ok(connection) = self.pool.connection(addr) {
             self.cluster_at(addr, connection).await;
         }
     }
 
-    async fn cluster_at(&self, addr: &str, connection: MemberConnection) -> Option<ClusterIdentity> {
+    async fn cluster_at(
+        &self,
+        addr: &str,
+        connection: MemberConnection,
+    ) -> Option<ClusterIdentity> {
         let options = self.pool.options();
         let limit =
             options.connect_timeout.saturating_add(options.try_timeout).min(options.timeout);
-        self.identify(addr, &connection, AttemptTimeouts::until(Instant::now() + limit)).await.ok()?;
+        self.identify(addr, &connection, AttemptTimeouts::until(Instant::now() + limit))
+            .await
+            .ok()?;
         connection.cluster_identity().cloned()
     }
 
-    /// Requests the cluster id at all known addresses on new connections, to find out whether a restore has replaced the cluster.
+    /// Requests the cluster id at all known addresses on new connections, to find out whether a
+    /// restore has replaced the cluster.
     fn poll_clusters_in_background(&self) {
         let Some(addrs) = self.pool.claim_cluster_poll() else { return };
         let request_identity = |addr: String| {
             let client = self.clone();
             async move {
                 let connection =
-                    MemberConnection::new(&addr, client.pool.options(), client.pool.tls.as_ref()).ok()?;
+                    MemberConnection::new(&addr, client.pool.options(), client.pool.tls.as_ref())
+                        .ok()?;
                 client.cluster_at(&addr, connection).await.map(|cluster| (addr, cluster))
             }
         };
@@ -376,7 +410,8 @@ impl Client {
         self.pool.claim_unverified().into_iter().map(spawn).collect()
     }
 
-    /// Calls `GetServers`, and stores the members in the pool. In the result, `servers` also includes the `unconfirmed` members, which have no address.
+    /// Calls `GetServers`, and stores the members in the pool. In the result, `servers` also
+    /// includes the `unconfirmed` members, which have no address.
     pub(crate) async fn fetch_members(
         &self,
         attempt: CallAttempt,
@@ -384,7 +419,12 @@ impl Client {
         let request = attempt.request(());
         let mut response = KvClient::new(attempt.channel).get_servers(request).await?.into_inner();
         if let Some(cluster) = &attempt.cluster {
-            self.pool.update_members(&attempt.addr, cluster, &response.servers, &response.non_voters);
+            self.pool.update_members(
+                &attempt.addr,
+                cluster,
+                &response.servers,
+                &response.non_voters,
+            );
         }
         response.servers.append(&mut response.unconfirmed);
         Ok(response)
@@ -395,10 +435,13 @@ impl Client {
     async fn refresh(&self, failed: Option<&str>, budget: Duration) {
         let addr = self.pool.peek(CallKind::Read, failed);
         let limits = AttemptTimeouts::until(Instant::now() + budget);
-        let _ = self.attempt_once(&addr, AddressSource::Pool, limits, |attempt| self.fetch_members(attempt)).await;
+        let _ = self
+            .attempt_once(&addr, AddressSource::Pool, limits, |attempt| self.fetch_members(attempt))
+            .await;
     }
 
-    /// Refreshes the member list periodically. A long-lived stream needs that, because all members may be replaced while it runs. Never returns.
+    /// Refreshes the member list periodically. A long-lived stream needs that, because all members
+    /// may be replaced while it runs. Never returns.
     pub(crate) async fn keep_members_current(&self) {
         loop {
             tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
@@ -417,7 +460,9 @@ impl Client {
     }
 }
 
-/// Returns whether `status` is a cancellation caused by the request's deadline, which counts as a timeout. tonic and the server each have a timer for that deadline, and either can fire before the client's own.
+/// Returns whether `status` is a cancellation caused by the request's deadline, which counts as a
+/// timeout. tonic and the server each have a timer for that deadline, and either can fire before
+/// the client's own.
 fn is_cancelled_at_deadline(status: &tonic::Status, deadline: Instant) -> bool {
     status.code() == tonic::Code::Cancelled && Instant::now() >= deadline
 }

@@ -1,19 +1,21 @@
 //! Calls of etcd's API for users and roles. They also work with etcd.
 
 use crate::client::Client;
-use crate::failure::{Error, CallKind};
+use crate::failure::{CallKind, Error};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::request::MAX_RESPONSE_BYTES;
 
-/// Defines one method of `Client` for each row. The method calls the RPC of the same name in etcd's `Auth` service.
+/// Defines one method of `Client` for each row. The method calls the RPC of the same name in etcd's
+/// `Auth` service.
 macro_rules! calls {
     ($($(#[$doc:meta])+ $intent:ident $name:ident($request:ident) -> $response:ident;)+) => {
         impl Client {$(
             $(#[$doc])+
             ///
             /// # Errors
-            /// [`Error::Invalid`] when the request conflicts with the current users and roles. After any error except [`Error::OutcomeUnknown`], nothing was changed.
+            /// [`Error::Invalid`] when the request conflicts with the current users and roles.
+            /// After any error except [`Error::OutcomeUnknown`], nothing was changed.
             pub async fn $name(&self, request: pb::$request) -> Result<pb::$response, Error> {
                 self.call(CallKind::$intent, |attempt| {
                     let request = attempt.request(request.clone());
@@ -42,7 +44,8 @@ calls! {
     Read user_list(AuthUserListRequest) -> AuthUserListResponse;
     /// Removes a user.
     Write user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse;
-    /// Sets a user's password, and revokes the user's tokens. For a user that was created with `no_password`, the password is ignored.
+    /// Sets a user's password, and revokes the user's tokens. For a user that was created with
+    /// `no_password`, the password is ignored.
     Write user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
     /// Grants a role to a user.
     Write user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;

@@ -1,6 +1,7 @@
 //! Builds the requests of etcd's API, and reads its responses.
 //!
-//! The builders are methods of the generated protobuf messages, so a program can combine them with direct access to the fields.
+//! The builders are methods of the generated protobuf messages, so a program can combine them with
+//! direct access to the fields.
 
 use bytes::Bytes;
 
@@ -17,7 +18,8 @@ use crate::proto::etcdserverpb::{
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
-/// Converts to the `i64` of etcd's messages, and saturates. A cast could wrap to a negative number, which etcd reads as "no revision" or "no limit".
+/// Converts to the `i64` of etcd's messages, and saturates. A cast could wrap to a negative number,
+/// which etcd reads as "no revision" or "no limit".
 pub(crate) fn saturating_i64(number: u64) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
@@ -67,7 +69,8 @@ impl RangeRequest {
         RangeRequest { count_only: true, ..self }
     }
 
-    /// Lets any member serve the read from its local state, which may be arbitrarily stale. The read needs no quorum.
+    /// Lets any member serve the read from its local state, which may be arbitrarily stale. The
+    /// read needs no quorum.
     #[must_use]
     pub fn stale(self) -> RangeRequest {
         RangeRequest { serializable: true, ..self }
@@ -95,7 +98,9 @@ impl PutRequest {
 }
 
 impl DeleteRangeRequest {
-    /// Returns a request that deletes `keys`. For an empty [prefix](Keys::prefix), the request has an empty key, which clients and servers reject. That prevents an accidental delete of all keys.
+    /// Returns a request that deletes `keys`. For an empty [prefix](Keys::prefix), the request has
+    /// an empty key, which clients and servers reject. That prevents an accidental delete of all
+    /// keys.
     pub fn new(keys: impl Into<Keys>) -> DeleteRangeRequest {
         let Keys { key, range_end, is_empty_prefix } = keys.into();
         let key = if is_empty_prefix { Bytes::new() } else { key };
@@ -180,10 +185,13 @@ impl TxnRequest {
         self
     }
 
-    /// Returns whether any branch, nested or not, has a range delete with an empty start key. An empty prefix produces such a delete.
+    /// Returns whether any branch, nested or not, has a range delete with an empty start key. An
+    /// empty prefix produces such a delete.
     pub(crate) fn deletes_empty_prefix(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|operation| match &operation.request {
-            Some(Request::RequestDeleteRange(delete)) => delete.key.is_empty() && !delete.range_end.is_empty(),
+            Some(Request::RequestDeleteRange(delete)) => {
+                delete.key.is_empty() && !delete.range_end.is_empty()
+            }
             Some(Request::RequestTxn(inner)) => inner.deletes_empty_prefix(),
             _ => false,
         })
@@ -207,7 +215,9 @@ operations!(
     RequestTxn(TxnRequest)
 );
 
-/// The left side of a [`Compare`]. For a range, the comparison must hold for every key. For a missing key, the revisions, the version and the lease are 0, and every comparison of the value is false.
+/// The left side of a [`Compare`]. For a range, the comparison must hold for every key. For a
+/// missing key, the revisions, the version and the lease are 0, and every comparison of the value
+/// is false.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Operand<T> {
@@ -298,7 +308,8 @@ impl RangeResponse {
 }
 
 impl TxnResponse {
-    /// Returns the revision of the transaction's writes, or the store's current revision if it changed nothing.
+    /// Returns the revision of the transaction's writes, or the store's current revision if it
+    /// changed nothing.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.header.unwrap_or_default().revision.cast_unsigned()
@@ -330,7 +341,8 @@ impl TxnResponse {
         })
     }
 
-    /// Copies this response's header into all nested transaction responses. mökv and etcd leave their headers empty, so `revision` would return 0 for them.
+    /// Copies this response's header into all nested transaction responses. mökv and etcd leave
+    /// their headers empty, so `revision` would return 0 for them.
     pub(crate) fn copy_header_to_nested(&mut self) {
         for result in &mut self.responses {
             if let Some(Response::ResponseTxn(inner)) = &mut result.response {

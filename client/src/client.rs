@@ -1,4 +1,5 @@
-//! The `Client` type: its constructors, the calls for single keys, and the calls that administer a mökv cluster.
+//! The `Client` type: its constructors, the calls for single keys, and the calls that administer a
+//! mökv cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -6,8 +7,8 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use tonic::transport::ClientTlsConfig;
 
-use crate::connection::{TlsSource, SharedCertVerifier};
-use crate::failure::{Error, CallKind, MissingResource};
+use crate::connection::{SharedCertVerifier, TlsSource};
+use crate::failure::{CallKind, Error, MissingResource};
 use crate::list::{List, MessageStream};
 use crate::login::{Credentials, SharedLogin};
 use crate::options::Options;
@@ -36,7 +37,8 @@ pub struct Client {
     pub(crate) login: Option<Arc<SharedLogin>>,
     has_specific_errors: bool,
     pub(crate) uses_pipelining: bool,
-    /// Set once a member has responded that it does not implement `api.KV`. From then on, the calls for single keys use etcd's API.
+    /// Set once a member has responded that it does not implement `api.KV`. From then on, the calls
+    /// for single keys use etcd's API.
     pub(crate) lacks_native_api: Arc<AtomicBool>,
 }
 
@@ -80,7 +82,8 @@ impl Client {
         }
     }
 
-    /// Creates a client as [`Client::new`] does, but checks the certificates of servers with `verifier`. [`Options::tls`] must be set, and must not contain a CA.
+    /// Creates a client as [`Client::new`] does, but checks the certificates of servers with
+    /// `verifier`. [`Options::tls`] must be set, and must not contain a CA.
     ///
     /// # Errors
     /// Those of [`Client::new`], and [`Error::Invalid`] when [`Options::tls`] is not set.
@@ -98,9 +101,11 @@ impl Client {
         })
     }
 
-    /// Creates a client as [`Client::new`] does, but calls `source` for the TLS configuration of each new connection, so that it picks up renewed certificates.
+    /// Creates a client as [`Client::new`] does, but calls `source` for the TLS configuration of
+    /// each new connection, so that it picks up renewed certificates.
     ///
-    /// `source` replaces [`Options::tls`], and may also return a [verifier](Client::with_verifier). It must return quickly, and must not use the client.
+    /// `source` replaces [`Options::tls`], and may also return a [verifier](Client::with_verifier).
+    /// It must return quickly, and must not use the client.
     ///
     /// # Errors
     /// As for [`Client::new`].
@@ -117,9 +122,13 @@ impl Client {
 
     /// Creates a client as [`Client::new`] does, and discovers the members of the cluster.
     ///
-    /// The client binds to the first cluster that responds, and skips endpoints that belong to another cluster. Otherwise a reused address could send writes to the wrong cluster.
+    /// The client binds to the first cluster that responds, and skips endpoints that belong to
+    /// another cluster. Otherwise a reused address could send writes to the wrong cluster.
     ///
-    /// After a restore, the client switches to the new cluster once all endpoints belong to it, and no known member responds for the old cluster. After a recovery from a lost majority, one endpoint is enough, because the recovered cluster reports the id of the cluster that it replaces.
+    /// After a restore, the client switches to the new cluster once all endpoints belong to it, and
+    /// no known member responds for the old cluster. After a recovery from a lost majority, one
+    /// endpoint is enough, because the recovered cluster reports the id of the cluster that it
+    /// replaces.
     ///
     /// # Errors
     /// Those of [`Client::new`], and when no endpoint responded within [`Options::timeout`].
@@ -136,16 +145,20 @@ impl Client {
                 let _ = verification.await;
             }
         };
-        // Waits briefly for the cluster ids of the discovered members. A member gets no calls until its id is verified, so a timeout only sends its calls to other members.
+        // Waits briefly for the cluster ids of the discovered members. A member gets no calls until
+        // its id is verified, so a timeout only sends its calls to other members.
         let _ = tokio::time::timeout(client.pool.options().connect_timeout, verified).await;
         Ok(client)
     }
 
     /// Returns a client that shares these connections, and makes its calls as a user. Does no I/O.
     ///
-    /// The first call logs in, which may take half of [`Options::timeout`]. When a member rejects the token, the client logs in again and repeats the call once. Watches, lease renewals and locks continue across such a login.
+    /// The first call logs in, which may take half of [`Options::timeout`]. When a member rejects
+    /// the token, the client logs in again and repeats the call once. Watches, lease renewals and
+    /// locks continue across such a login.
     ///
-    /// Each login costs the member a password hash. So for one second after a rejected login, calls fail with [`Error::is_unauthenticated`] without another login attempt.
+    /// Each login costs the member a password hash. So for one second after a rejected login, calls
+    /// fail with [`Error::is_unauthenticated`] without another login attempt.
     ///
     /// While access control is off, calls need no token and any password works.
     /// [`Client::servers`], [`Client::status`] and [`Client::health`] never need a user.
@@ -154,23 +167,27 @@ impl Client {
         Client { login: Some(Arc::new(SharedLogin::new(credentials))), ..self.clone() }
     }
 
-    /// Returns a client that shares these connections, and returns [`Error::NotFound`] only for a key. For a
-    /// missing lease, lock or member it returns an [`Error::Other`] whose message names it.
-    /// [`Error::is_not_found`] is true for both.
+    /// Returns a client that shares these connections, and returns [`Error::NotFound`] only for a
+    /// key. For a missing lease, lock or member it returns an [`Error::Other`] whose message names
+    /// it. [`Error::is_not_found`] is true for both.
     #[must_use]
     pub fn with_specific_errors(&self) -> Client {
         Client { has_specific_errors: true, ..self.clone() }
     }
 
-    /// Returns a client that shares these connections, but sends each call on its own gRPC stream. Use it behind a proxy that balances or inspects individual calls.
+    /// Returns a client that shares these connections, but sends each call on its own gRPC stream.
+    /// Use it behind a proxy that balances or inspects individual calls.
     ///
-    /// By default, concurrent calls of up to 2 KiB for single keys share one stream, a pipeline, which takes a fraction of the CPU time. A call is unary if no other call is in flight, if it is a retry, or if it goes to etcd or through a proxy that does not carry the stream.
+    /// By default, concurrent calls of up to 2 KiB for single keys share one stream, a pipeline,
+    /// which takes a fraction of the CPU time. A call is unary if no other call is in flight, if it
+    /// is a retry, or if it goes to etcd or through a proxy that does not carry the stream.
     #[must_use]
     pub fn without_pipelining(&self) -> Client {
         Client { uses_pipelining: false, ..self.clone() }
     }
 
-    /// Returns the error for a missing lease, lock or member. Its form depends on [`Client::with_specific_errors`].
+    /// Returns the error for a missing lease, lock or member. Its form depends on
+    /// [`Client::with_specific_errors`].
     pub(crate) fn not_found(&self, missing: MissingResource<'_>) -> Error {
         match self.has_specific_errors {
             true => Error::Other { code: "NOT_FOUND".to_owned(), message: missing.to_string() },
@@ -178,16 +195,18 @@ impl Client {
         }
     }
 
-    /// Returns a function for `map_err` that attributes a "not found" error to `missing`, and leaves other errors unchanged.
+    /// Returns a function for `map_err` that attributes a "not found" error to `missing`, and
+    /// leaves other errors unchanged.
     pub(crate) fn map_not_found(&self, missing: MissingResource<'_>) -> impl Fn(Error) -> Error {
         move |error| if error.is_not_found() { self.not_found(missing) } else { error }
     }
 
-    /// Logs in now instead of at the first call, unless the client has done so or has no credentials.
+    /// Logs in now instead of at the first call, unless the client has done so or has no
+    /// credentials.
     ///
     /// # Errors
-    /// When the name or the password is wrong ([`Error::is_unauthenticated`]), or no member responded
-    /// in time.
+    /// When the name or the password is wrong ([`Error::is_unauthenticated`]), or no member
+    /// responded in time.
     pub async fn log_in(&self) -> Result<(), Error> {
         if self.login.is_none() {
             return Ok(());
@@ -195,7 +214,8 @@ impl Client {
         self.call(CallKind::Read, |_| async { Ok(()) }).await
     }
 
-    /// Returns a client without credentials, for the calls that need no user. Such a call may reach a server of another cluster, which must not receive the password.
+    /// Returns a client without credentials, for the calls that need no user. Such a call may reach
+    /// a server of another cluster, which must not receive the password.
     fn anonymous(&self) -> Client {
         Client { login: None, ..self.clone() }
     }
@@ -208,7 +228,8 @@ impl Client {
         self.read_key(key.into(), false).await
     }
 
-    /// Reads one key from the local state of any member, which may be arbitrarily stale. Needs no leader and no quorum.
+    /// Reads one key from the local state of any member, which may be arbitrarily stale. Needs no
+    /// leader and no quorum.
     ///
     /// # Errors
     /// [`Error::NotFound`] when the key has no value on that member.
@@ -254,11 +275,13 @@ impl Client {
     /// Reads all keys as they were at one position of the log.
     ///
     /// # Errors
-    /// When no member began to respond in time. etcd lacks this call; [`Client::pages`] works there too.
+    /// When no member began to respond in time. etcd lacks this call; [`Client::pages`] works there
+    /// too.
     pub async fn list(&self) -> Result<List, Error> {
         let open = |attempt: CallAttempt| async move {
             let request = attempt.stream_request(());
-            let stream = native_kv_client(attempt.channel.clone()).list(request).await?.into_inner();
+            let stream =
+                native_kv_client(attempt.channel.clone()).list(request).await?.into_inner();
             MessageStream::start(attempt, self.pool.options(), stream).await
         };
         Ok(List(self.call(CallKind::Read, open).await?))
@@ -266,7 +289,8 @@ impl Client {
 
     /// Returns the members of the cluster, as the responding member sees them.
     ///
-    /// A member that runs at a new address may be a copy of another member's data directory. In its response, the members that it has not reached yet have an empty `rpc_addr`.
+    /// A member that runs at a new address may be a copy of another member's data directory. In its
+    /// response, the members that it has not reached yet have an empty `rpc_addr`.
     ///
     /// # Errors
     /// When no member responded in time.
@@ -275,7 +299,8 @@ impl Client {
         Ok([servers, non_voters].concat())
     }
 
-    /// Returns the members as [`Client::servers`] does, but in two lists. The second list has the members with the setting `non-voter`, and the first has all others.
+    /// Returns the members as [`Client::servers`] does, but in two lists. The second list has the
+    /// members with the setting `non-voter`, and the first has all others.
     ///
     /// # Errors
     /// When no member responded in time.
@@ -284,12 +309,15 @@ impl Client {
         let learn = |attempt| self.fetch_members(attempt);
         let mut response = client.call_with_retries(CallKind::Read, learn).await?;
 
-        // A server that has not joined a cluster yet returns an empty list, so ask the other endpoints until one returns members.
+        // A server that has not joined a cluster yet returns an empty list, so ask the other
+        // endpoints until one returns members.
         let mut others = self.pool.addresses().into_iter();
         while let Some(addr) = response.servers.is_empty().then(|| others.next()).flatten() {
             let deadline = tokio::time::Instant::now() + self.pool.options().try_timeout;
-            response =
-                client.read_at(&addr, AttemptTimeouts::until(deadline), learn).await.unwrap_or_default();
+            response = client
+                .read_at(&addr, AttemptTimeouts::until(deadline), learn)
+                .await
+                .unwrap_or_default();
         }
 
         response.servers.retain(|server| !response.non_voters.contains(server));
@@ -308,11 +336,13 @@ impl Client {
         .await
     }
 
-    /// Returns the clients and keys with the most load on all members, and the watches that are furthest behind. Members collect these statistics only while clients keep requesting them, so call it about once a second.
+    /// Returns the clients and keys with the most load on all members, and the watches that are
+    /// furthest behind. Members collect these statistics only while clients keep requesting them,
+    /// so call it about once a second.
     ///
     /// # Errors
-    /// When no member responded in time, or the user lacks the role `root`. [`Error::Invalid`] when the
-    /// server lacks this call.
+    /// When no member responded in time, or the user lacks the role `root`. [`Error::Invalid`] when
+    /// the server lacks this call.
     pub async fn top(&self) -> Result<TopResponse, Error> {
         self.call(CallKind::Read, |attempt| async move {
             let request = attempt.request(TopRequest {});
@@ -334,7 +364,8 @@ impl Client {
         .await
     }
 
-    /// Returns the status of the member at `endpoint`. A field that the member does not report is empty.
+    /// Returns the status of the member at `endpoint`. A field that the member does not report is
+    /// empty.
     ///
     /// # Errors
     /// When that member does not respond in time. The client asks no other member.
@@ -365,8 +396,8 @@ impl Client {
         Ok(reply.status() == ServingStatus::Serving)
     }
 
-    /// Removes the member at `endpoint` from its cluster permanently. The request is sent once. With
-    /// `force` the member leaves even if fewer voters remain than the cluster's `min-voters`.
+    /// Removes the member at `endpoint` from its cluster permanently. The request is sent once.
+    /// With `force` the member leaves even if fewer voters remain than the cluster's `min-voters`.
     ///
     /// # Errors
     /// [`Error::Invalid`] when too few voters would remain; [`Error::OutcomeUnknown`] when the
@@ -380,13 +411,13 @@ impl Client {
         .await
     }
 
-    /// Removes the dead member `name` from the cluster permanently. With `force` it is removed even if
-    /// fewer voters remain than the cluster's `min-voters`.
+    /// Removes the dead member `name` from the cluster permanently. With `force` it is removed even
+    /// if fewer voters remain than the cluster's `min-voters`.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader rejects the removal, as for a
-    /// member that is alive; [`Error::OutcomeUnknown`] when the member was not removed in time;
-    /// [`Error::NotFound`] when no member has this name.
+    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader rejects
+    /// the removal, as for a member that is alive; [`Error::OutcomeUnknown`] when the member was
+    /// not removed in time; [`Error::NotFound`] when no member has this name.
     pub async fn remove(&self, name: &str, force: bool) -> Result<(), Error> {
         self.require_leader().await?;
         let message = &RemoveRequest { name: name.to_owned(), force };
@@ -402,9 +433,9 @@ impl Client {
     /// Transfers leadership to the voter `to`, or to the most advanced one if `to` is empty.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader rejects the transfer;
-    /// [`Error::OutcomeUnknown`] when the voter did not take over in time; [`Error::NotFound`]
-    /// when no member has this name.
+    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader rejects
+    /// the transfer; [`Error::OutcomeUnknown`] when the voter did not take over in time;
+    /// [`Error::NotFound`] when no member has this name.
     pub async fn transfer_leadership(&self, to: &str) -> Result<(), Error> {
         self.require_leader().await?;
         let message = &TransferLeadershipRequest { to: to.to_owned() };
@@ -417,7 +448,8 @@ impl Client {
         .map_err(self.map_not_found(MissingResource::Member(to)))
     }
 
-    /// Finalizes an upgrade, after which the cluster cannot be downgraded to the previous release. Returns the format of the store. Also succeeds if no upgrade is pending.
+    /// Finalizes an upgrade, after which the cluster cannot be downgraded to the previous release.
+    /// Returns the format of the store. Also succeeds if no upgrade is pending.
     ///
     /// # Errors
     /// [`Error::Invalid`] when a member runs an older release or does not respond;
@@ -432,7 +464,8 @@ impl Client {
         self.call_with_retries(CallKind::Write, finish).await
     }
 
-    /// Fails immediately if the cluster has no leader. The request that follows need not go to the leader, because any member forwards it.
+    /// Fails immediately if the cluster has no leader. The request that follows need not go to the
+    /// leader, because any member forwards it.
     async fn require_leader(&self) -> Result<(), Error> {
         if !self.servers().await?.iter().any(|server| server.is_leader) {
             let message = "the cluster has no leader now; try again".to_owned();
@@ -462,7 +495,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::fake::{self, ScriptedReply, FakeMember};
+    use crate::fake::{self, FakeMember, ScriptedReply};
     use crate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader, TxnResponse};
     use crate::proto::mvccpb::KeyValue;
 
@@ -568,7 +601,8 @@ mod tests {
         let mut members = FakeMember::cluster(3).await;
         members.remove(0).kill().await;
         let client = client_of(&members).await;
-        // The followers still report the dead leader. Its address refuses the connection, so the write had no effect, and the client may retry it on any other member.
+        // The followers still report the dead leader. Its address refuses the connection, so the
+        // write had no effect, and the client may retry it on any other member.
         client.set("k", "v").await.expect("a follower forwards it");
         assert_eq!(calls(&members).iter().sum::<usize>(), 1);
     }

@@ -1,8 +1,12 @@
 //! One connection to a server, and the identity of the cluster that the server belongs to.
 //!
-//! The first call on a connection is `Admin.Status`, which returns the cluster id. That call also completes the TLS handshake, so no write is in flight if the server rejects the client's certificate.
+//! The first call on a connection is `Admin.Status`, which returns the cluster id. That call also
+//! completes the TLS handshake, so no write is in flight if the server rejects the client's
+//! certificate.
 //!
-//! tonic reconnects a channel automatically, and may then reach another server at the same address. So once the cluster id is known, the connector refuses to dial again. The connection is marked as closed, and the pool creates a new one, which requests the id again.
+//! tonic reconnects a channel automatically, and may then reach another server at the same address.
+//! So once the cluster id is known, the connector refuses to dial again. The connection is marked
+//! as closed, and the pool creates a new one, which requests the id again.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -21,14 +25,17 @@ use crate::pipeline::PipelineSet;
 use crate::proto::v1::StatusRequest;
 use crate::proto::v1::admin_client::AdminClient;
 
-/// The limit on unsent bytes in the kernel's socket buffer (`TCP_NOTSENT_LOWAT`). Keepalive PINGs and small requests queue behind these bytes. Without the limit, they could wait for many seconds on a slow link.
+/// The limit on unsent bytes in the kernel's socket buffer (`TCP_NOTSENT_LOWAT`). Keepalive PINGs
+/// and small requests queue behind these bytes. Without the limit, they could wait for many seconds
+/// on a slow link.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 64 << 10;
 
 /// Checks the certificates of servers.
 pub(crate) type SharedCertVerifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
 
-/// A callback that returns the TLS configuration for each new connection. It replaces [`Options::tls`].
+/// A callback that returns the TLS configuration for each new connection. It replaces
+/// [`Options::tls`].
 pub(crate) struct TlsSource(
     pub(crate) Box<dyn Fn() -> (ClientTlsConfig, Option<SharedCertVerifier>) + Send + Sync>,
 );
@@ -49,7 +56,8 @@ pub(crate) struct MemberConnection {
 
 #[derive(Debug, Default)]
 struct MemberConnectionState {
-    /// Set after the first successful call. The id is empty if the server or a proxy does not serve `Admin.Status`.
+    /// Set after the first successful call. The id is empty if the server or a proxy does not serve
+    /// `Admin.Status`.
     cluster: OnceCell<ClusterIdentity>,
     is_closed: AtomicBool,
 }
@@ -84,14 +92,16 @@ impl MemberConnection {
             let tcp = tcp.clone();
             let state = Arc::clone(&shared);
             async move {
-                // A reconnect could reach another server, for which the stored cluster id would be wrong.
+                // A reconnect could reach another server, for which the stored cluster id would be
+                // wrong.
                 if state.cluster.initialized() {
                     state.is_closed.store(true, Ordering::Release);
                     return Err(BoxError::from("the connection was closed"));
                 }
 
                 let socket = tcp.oneshot(uri).await?;
-                // The error is ignored: a sandbox may not support this socket option, and the connection works without it.
+                // The error is ignored: a sandbox may not support this socket option, and the
+                // connection works without it.
                 #[cfg(target_os = "linux")]
                 let _ =
                     socket2::SockRef::from(socket.inner()).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
@@ -107,12 +117,14 @@ impl MemberConnection {
         })
     }
 
-    /// Requests the server's cluster id, unless it is already known. The id stays unknown if the server has not joined a cluster or is too busy.
+    /// Requests the server's cluster id, unless it is already known. The id stays unknown if the
+    /// server has not joined a cluster or is too busy.
     ///
     /// # Errors
     /// When the connection fails.
     pub(crate) async fn identify(&self) -> Result<(), tonic::Status> {
-        // `Err(Some(_))` is a transport failure. `Err(None)` leaves the id unknown, but the connection usable.
+        // `Err(Some(_))` is a transport failure. `Err(None)` leaves the id unknown, but the
+        // connection usable.
         let request_identity = || async {
             match AdminClient::new(self.channel.clone()).status(StatusRequest {}).await {
                 Ok(status) if status.get_ref().cluster_id.is_empty() => Err(None),
@@ -138,7 +150,8 @@ impl MemberConnection {
             return Ok(());
         };
 
-        // tonic would redial with the same certificates. Marking the connection as closed makes the pool create a new one, with the current certificates.
+        // tonic would redial with the same certificates. Marking the connection as closed makes the
+        // pool create a new one, with the current certificates.
         self.state.is_closed.store(true, Ordering::Release);
         Err(status)
     }
@@ -153,7 +166,8 @@ impl MemberConnection {
         self.state.cluster.get()
     }
 
-    /// Returns whether a call found the connection closed, or could not open it. The pool then replaces it.
+    /// Returns whether a call found the connection closed, or could not open it. The pool then
+    /// replaces it.
     pub(crate) fn is_closed(&self) -> bool {
         self.state.is_closed.load(Ordering::Acquire)
     }
@@ -162,7 +176,11 @@ impl MemberConnection {
     pub(crate) fn assume_cluster(&self, id: &str) {
         self.state
             .cluster
-            .set(ClusterIdentity { id: id.to_owned(), former_ids: Vec::new(), node_id: "a1".to_owned() })
+            .set(ClusterIdentity {
+                id: id.to_owned(),
+                former_ids: Vec::new(),
+                node_id: "a1".to_owned(),
+            })
             .expect("the connection is new");
     }
 }
@@ -178,7 +196,8 @@ fn endpoint(
             let (tls, verifier) = source.map_or_else(|| (tls.clone(), None), |source| source.0());
             let tls = tls.timeout(options.connect_timeout);
 
-            // Unless the caller has set a server name, tonic takes the URI's host, and fails on the brackets of an IPv6 address. The fallback below passes the host without brackets.
+            // Unless the caller has set a server name, tonic takes the URI's host, and fails on the
+            // brackets of an IPv6 address. The fallback below passes the host without brackets.
             let host = endpoint.uri().host().unwrap_or_default().replace(['[', ']'], "");
             let with_tls = |tls| match &verifier {
                 Some(verifier) => {
@@ -192,7 +211,8 @@ fn endpoint(
     };
 
     Ok(endpoint
-        // Members recognize this user agent, and do not resume this client's watches below the compacted revision, where it could not detect a rollback (`watch/rollback.rs`).
+        // Members recognize this user agent, and do not resume this client's watches below the
+        // compacted revision, where it could not detect a rollback (`watch/rollback.rs`).
         .user_agent(concat!("mokv/", env!("CARGO_PKG_VERSION")))?
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)

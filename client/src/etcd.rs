@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::builders::saturating_i64;
 use crate::client::Client;
-use crate::failure::{Error, CallKind, MissingResource};
+use crate::failure::{CallKind, Error, MissingResource};
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest,
@@ -13,8 +13,8 @@ use crate::proto::etcdserverpb::{
 use crate::request::etcd_kv_client;
 
 impl Client {
-    /// Reads keys in one response, as they are now or were at a revision. [`RangeRequest::new`] builds the
-    /// request.
+    /// Reads keys in one response, as they are now or were at a revision. [`RangeRequest::new`]
+    /// builds the request.
     ///
     /// # Errors
     /// [`Error::Invalid`] when the revision was compacted or does not exist yet.
@@ -22,17 +22,19 @@ impl Client {
         self.send(CallKind::Read, &request).await
     }
 
-    /// Writes one key. Unlike [`Client::set`], it accepts any bytes as the key, and etcd's put options.
-    /// [`PutRequest::new`] builds the request.
+    /// Writes one key. Unlike [`Client::set`], it accepts any bytes as the key, and etcd's put
+    /// options. [`PutRequest::new`] builds the request.
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did not.
+    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
+    /// not.
     pub async fn send_put(&self, request: PutRequest) -> Result<PutResponse, Error> {
         let response = self.send(CallKind::Write, &request).await;
         response.map_err(self.map_not_found(MissingResource::Lease(request.lease)))
     }
 
-    /// Executes a transaction: its `then` operations if all comparisons are true, or else its `otherwise` operations. [`TxnRequest::new`] builds the request.
+    /// Executes a transaction: its `then` operations if all comparisons are true, or else its
+    /// `otherwise` operations. [`TxnRequest::new`] builds the request.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means it was not.
@@ -41,7 +43,9 @@ impl Client {
             let message = "the prefix of a delete is empty; to delete all keys, use Client::delete_all or Keys::all";
             return Err(Error::Invalid { message: message.to_owned() });
         }
-        self.txn_with_kind(CallKind::Write, request).await.map_err(self.map_not_found(MissingResource::LeaseOfPut))
+        self.txn_with_kind(CallKind::Write, request)
+            .await
+            .map_err(self.map_not_found(MissingResource::LeaseOfPut))
     }
 
     pub(crate) async fn txn_with_kind(
@@ -54,7 +58,8 @@ impl Client {
         Ok(response)
     }
 
-    /// Writes one key if its last write has `revision`. With `revision` 0, writes it only if it does not exist. Returns the revision of the new write, or `None` if the condition was false.
+    /// Writes one key if its last write has `revision`. With `revision` 0, writes it only if it
+    /// does not exist. Returns the revision of the new write, or `None` if the condition was false.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
@@ -88,11 +93,12 @@ impl Client {
         Ok(response.map_err(self.map_not_found(MissingResource::Lease(lease)))?.revision())
     }
 
-    /// Writes one key as [`Client::set_if_revision`] does, and attaches it to `lease` unless that is 0.
+    /// Writes one key as [`Client::set_if_revision`] does, and attaches it to `lease` unless that
+    /// is 0.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when there is no such lease; [`Error::OutcomeUnknown`] when the write may
-    /// have happened.
+    /// [`Error::NotFound`] when there is no such lease; [`Error::OutcomeUnknown`] when the write
+    /// may have happened.
     pub async fn set_with_lease_if_revision(
         &self,
         key: impl Into<String>,
@@ -107,7 +113,9 @@ impl Client {
             .map_err(self.map_not_found(MissingResource::Lease(lease)))
     }
 
-    /// Removes one key if its last write has `revision`. With `revision` 0, the condition is that the key does not exist. Returns the revision of the delete, or `None` if the condition was false.
+    /// Removes one key if its last write has `revision`. With `revision` 0, the condition is that
+    /// the key does not exist. Returns the revision of the delete, or `None` if the condition was
+    /// false.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
@@ -124,8 +132,8 @@ impl Client {
     /// Removes all keys that begin with `prefix`, at one revision. Returns their number.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the prefix is empty; [`Error::OutcomeUnknown`] when the write may have
-    /// happened. Any other error means it did not.
+    /// [`Error::Invalid`] when the prefix is empty; [`Error::OutcomeUnknown`] when the write may
+    /// have happened. Any other error means it did not.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
         let delete = DeleteRangeRequest::new(Keys::prefix(prefix));
         Ok(self.txn(TxnRequest::new().then(delete)).await?.deleted())
@@ -134,16 +142,18 @@ impl Client {
     /// Removes all keys of the cluster, at one revision. Returns their number.
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did not.
+    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
+    /// not.
     pub async fn delete_all(&self) -> Result<u64, Error> {
         Ok(self.txn(TxnRequest::new().then(DeleteRangeRequest::new(Keys::all()))).await?.deleted())
     }
 
-    /// Discards the history before `revision`. Reads and watches can no longer use those earlier revisions.
+    /// Discards the history before `revision`. Reads and watches can no longer use those earlier
+    /// revisions.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the revision [was compacted](Error::is_compacted) or does not exist yet;
-    /// [`Error::OutcomeUnknown`] when the history may have been dropped.
+    /// [`Error::Invalid`] when the revision [was compacted](Error::is_compacted) or does not exist
+    /// yet; [`Error::OutcomeUnknown`] when the history may have been dropped.
     pub async fn compact(&self, revision: u64) -> Result<(), Error> {
         let request = CompactionRequest { revision: saturating_i64(revision), physical: false };
         self.call(CallKind::Write, |attempt| {

@@ -1,4 +1,5 @@
-//! Classifies a failed attempt of a call: whether it may have changed the data, whether it can be retried, and which error the caller gets.
+//! Classifies a failed attempt of a call: whether it may have changed the data, whether it can be
+//! retried, and which error the caller gets.
 //!
 //! ```text
 //!   evidence                                       outcome    retriable
@@ -29,11 +30,15 @@ use crate::reason::ErrorReason;
 
 /// The reason why a call failed, and whether the data may have changed.
 ///
-/// A later release may add variants to this type and to [`WatchError`](crate::WatchError), and fields to response types such as [`Status`](crate::Status) and [`SimServer`](crate::SimServer). So these types are `#[non_exhaustive]`.
+/// A later release may add variants to this type and to [`WatchError`](crate::WatchError), and
+/// fields to response types such as [`Status`](crate::Status) and [`SimServer`](crate::SimServer).
+/// So these types are `#[non_exhaustive]`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The key has no value, or the member, lease or lock that the call names does not exist. With [`Client::with_specific_errors`](crate::Client::with_specific_errors), only a missing key gives this variant.
+    /// The key has no value, or the member, lease or lock that the call names does not exist. With
+    /// [`Client::with_specific_errors`](crate::Client::with_specific_errors), only a missing key
+    /// gives this variant.
     #[error("the key has no value")]
     NotFound,
     /// The request is invalid. Nothing was changed, and a retry does not help.
@@ -47,10 +52,12 @@ pub enum Error {
     Unavailable {
         /// The error of the last member that was tried.
         message: String,
-        /// True if the TLS handshake with that member failed. The remedy may be another certificate.
+        /// True if the TLS handshake with that member failed. The remedy may be another
+        /// certificate.
         is_tls_failure: bool,
     },
-    /// The write may or may not have been applied, and may still be applied shortly after this error.
+    /// The write may or may not have been applied, and may still be applied shortly after this
+    /// error.
     #[error("outcome unknown, it may have happened: {message}")]
     OutcomeUnknown {
         /// The reason why there is no response.
@@ -71,9 +78,12 @@ pub enum Error {
         /// The server's message.
         message: String,
     },
-    /// The cluster was rolled back to an earlier revision, and lacks over half of the known keys that have no lease.
+    /// The cluster was rolled back to an earlier revision, and lacks over half of the known keys
+    /// that have no lease.
     ///
-    /// The [`Mirror`](crate::Mirror) or [`Cache`](crate::Cache) keeps its old state, and follows the cluster again once half of those keys are back. A newly created mirror or cache accepts the cluster's keys as they are.
+    /// The [`Mirror`](crate::Mirror) or [`Cache`](crate::Cache) keeps its old state, and follows
+    /// the cluster again once half of those keys are back. A newly created mirror or cache accepts
+    /// the cluster's keys as they are.
     #[error(
         "DATA_LOSS: the cluster has gone back: it is at revision {revision}, and lacks {missing_keys} of the \
          {known_keys} keys that it had at revision {known_revision}"
@@ -105,19 +115,22 @@ impl Error {
         matches!(self, Error::Other { code, .. } if code == "PERMISSION_DENIED")
     }
 
-    /// Returns whether the [permission was denied](Error::is_permission_denied) because the call needs an administrator's client certificate. No role can grant that permission.
+    /// Returns whether the [permission was denied](Error::is_permission_denied) because the call
+    /// needs an administrator's client certificate. No role can grant that permission.
     #[must_use]
     pub fn is_not_admin(&self) -> bool {
         matches!(self, Error::Other { message, .. } if ErrorReason::from_message(message) == Some(ErrorReason::NotAdmin))
     }
 
-    /// Returns whether the server does not implement the call. For example, etcd implements none of mökv's own calls.
+    /// Returns whether the server does not implement the call. For example, etcd implements none of
+    /// mökv's own calls.
     #[must_use]
     pub fn is_unimplemented(&self) -> bool {
         matches!(self, Error::Other { code, .. } if code == "UNIMPLEMENTED")
     }
 
-    /// Returns whether a put would have exceeded the quota of a prefix. The message names the prefix. Nothing was changed, and a retry helps only after keys with that prefix are deleted.
+    /// Returns whether a put would have exceeded the quota of a prefix. The message names the
+    /// prefix. Nothing was changed, and a retry helps only after keys with that prefix are deleted.
     #[must_use]
     pub fn is_prefix_quota_exceeded(&self) -> bool {
         matches!(self, Error::Other { message, .. } if ErrorReason::from_message(message) == Some(ErrorReason::PrefixQuota))
@@ -141,27 +154,33 @@ impl Error {
         matches!(self, Error::GoneBack { .. })
     }
 
-    /// Returns whether a peer URL in the request already belongs to a member or to a reserved member id.
+    /// Returns whether a peer URL in the request already belongs to a member or to a reserved
+    /// member id.
     #[must_use]
     pub fn is_url_taken(&self) -> bool {
         matches!(self, Error::Invalid { message } if ErrorReason::from_message(message) == Some(ErrorReason::UrlExists))
     }
 
-    /// Returns whether two errors need the same remedy. For example, an outage, a failed TLS handshake, a wrong password and a missing permission are four different kinds.
+    /// Returns whether two errors need the same remedy. For example, an outage, a failed TLS
+    /// handshake, a wrong password and a missing permission are four different kinds.
     ///
-    /// Use it to log each cause only once. Comparing the messages does not work, because each retry may name another member or another symptom of the same outage.
+    /// Use it to log each cause only once. Comparing the messages does not work, because each retry
+    /// may name another member or another symptom of the same outage.
     #[must_use]
     pub fn is_same_kind(&self, other: &Error) -> bool {
         let is_tls_error =
             |error: &Error| matches!(error, Error::Unavailable { is_tls_failure: true, .. });
         match (self, other) {
             (Error::Other { code, .. }, Error::Other { code: other, .. }) => code == other,
-            _ if self.is_transient() && other.is_transient() => is_tls_error(self) == is_tls_error(other),
+            _ if self.is_transient() && other.is_transient() => {
+                is_tls_error(self) == is_tls_error(other)
+            }
             _ => discriminant(self) == discriminant(other),
         }
     }
 
-    /// Returns whether the error is an outage or a timeout, so that a later retry of a read may succeed.
+    /// Returns whether the error is an outage or a timeout, so that a later retry of a read may
+    /// succeed.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Error::Unavailable { .. } | Error::DeadlineExceeded { .. })
     }
@@ -180,7 +199,8 @@ pub(crate) enum MissingResource<'a> {
     Member(&'a str),
 }
 
-/// Whether a call reads or writes. That determines which member gets the call, and when it is retried.
+/// Whether a call reads or writes. That determines which member gets the call, and when it is
+/// retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Read,
@@ -198,7 +218,8 @@ enum AttemptOutcome {
     Unknown,
 }
 
-/// The outcome of a call whose pipeline stream ended before the call's result arrived. The gRPC status of the stream is not used, because it says nothing about an individual call.
+/// The outcome of a call whose pipeline stream ended before the call's result arrived. The gRPC
+/// status of the stream is not used, because it says nothing about an individual call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PipelineInterruption {
     #[error("the pipeline ended before the call began")]
@@ -229,7 +250,8 @@ pub(crate) struct AttemptFailure {
     follows_unknown: bool,
     /// The last error message that a reachable member returned for an earlier attempt.
     earlier_server_error: Option<String>,
-    /// True if the member was unreachable, its connection broke, or it is an etcd learner. Other calls would fail on that member too, so the pool avoids it for a while.
+    /// True if the member was unreachable, its connection broke, or it is an etcd learner. Other
+    /// calls would fail on that member too, so the pool avoids it for a while.
     pub(crate) connection_lost: bool,
 }
 
@@ -237,7 +259,8 @@ impl AttemptFailure {
     /// Classifies the status of a failed call to `addr`, by the table in the module documentation.
     pub(crate) fn from_status(addr: &str, status: &tonic::Status) -> AttemptFailure {
         let was_never_sent = never_sent(status);
-        // A status has a source only if the client's transport created it. A status from the server has none.
+        // A status has a source only if the client's transport created it. A status from the server
+        // has none.
         let is_transport_error = status.source().is_some();
         let details = StatusDetails::decode(status.details());
         let reason = ErrorReason::find(&details.reason, status.message());
@@ -249,16 +272,20 @@ impl AttemptFailure {
             _ if was_never_sent => AttemptOutcome::NotDone,
             Some("not_done") => AttemptOutcome::NotDone,
             Some(_) => AttemptOutcome::Unknown,
-            None if is_learner || !is_transport_error && is_rejection_code(code) => AttemptOutcome::NotDone,
+            None if is_learner || !is_transport_error && is_rejection_code(code) => {
+                AttemptOutcome::NotDone
+            }
             None => AttemptOutcome::Unknown,
         };
 
-        let is_transient = was_never_sent || is_transport_error || details.has_retry_info || is_transient(code);
+        let is_transient =
+            was_never_sent || is_transport_error || details.has_retry_info || is_transient(code);
         let message = if has_h2_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             format!("{addr} does not answer in HTTP/2; if it requires TLS, give its CA (--cacert)")
         } else if is_transport_error {
             format!("{addr}: {}", root_cause(status))
-        } else if let Some(message) = reason.and_then(|known_reason| known_reason.to_message(addr)) {
+        } else if let Some(message) = reason.and_then(|known_reason| known_reason.to_message(addr))
+        {
             match &details.detail {
                 Some(detail) => format!("{message}: {detail}"),
                 None => message,
@@ -280,8 +307,13 @@ impl AttemptFailure {
         }
     }
 
-    /// Returns the failure of a connection attempt, before the request was sent. Adds advice if TLS may be the cause.
-    pub(crate) fn cannot_connect(addr: &str, status: &tonic::Status, has_tls: bool) -> AttemptFailure {
+    /// Returns the failure of a connection attempt, before the request was sent. Adds advice if TLS
+    /// may be the cause.
+    pub(crate) fn cannot_connect(
+        addr: &str,
+        status: &tonic::Status,
+        has_tls: bool,
+    ) -> AttemptFailure {
         let mut failure = AttemptFailure::from_status(addr, status).not_done();
         if let Some(advice) = handshake::advice(error_chain(status)) {
             let cause = error_chain(status).find_map(handshake::verifier_reason);
@@ -289,7 +321,8 @@ impl AttemptFailure {
             failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
             failure.is_tls_failure = true;
         } else if !never_sent(status) && !has_h2_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
-            // The cause may still be TLS: the connection can close before the client reads the server's alert.
+            // The cause may still be TLS: the connection can close before the client reads the
+            // server's alert.
             failure.message += match has_tls {
                 true => "; the server may need another client certificate, see its log",
                 false => "; if the server requires TLS, give its CA (--cacert)",
@@ -301,7 +334,11 @@ impl AttemptFailure {
     /// Returns the failure for an address whose server is not a member of this client's cluster.
     pub(crate) fn foreign_cluster(addr: &str) -> AttemptFailure {
         let message = format!("the server at {addr} is not a member of this cluster");
-        AttemptFailure { code: Code::Unavailable, message, ..AttemptFailure::timed_out(addr).not_done() }
+        AttemptFailure {
+            code: Code::Unavailable,
+            message,
+            ..AttemptFailure::timed_out(addr).not_done()
+        }
     }
 
     /// Returns the failure of an attempt whose address is not valid.
@@ -315,17 +352,23 @@ impl AttemptFailure {
         self.code == code && self.outcome == AttemptOutcome::NotDone
     }
 
-    /// Returns whether the token was rejected because users or roles have changed since it was issued.
+    /// Returns whether the token was rejected because users or roles have changed since it was
+    /// issued.
     pub(crate) fn is_outdated_token(&self) -> bool {
         self.reason == Some(ErrorReason::OldAuthRevision)
     }
 
-    /// Carries over two facts from the call's previous attempt: an unknown outcome, and the last error from a reachable member.
+    /// Carries over two facts from the call's previous attempt: an unknown outcome, and the last
+    /// error from a reachable member.
     pub(crate) fn with_previous(self, previous: Option<AttemptFailure>) -> AttemptFailure {
         let Some(previous) = previous else { return self };
-        let follows_unknown = previous.follows_unknown || previous.outcome == AttemptOutcome::Unknown;
-        let earlier_server_error =
-            if previous.connection_lost { previous.earlier_server_error } else { Some(previous.message) };
+        let follows_unknown =
+            previous.follows_unknown || previous.outcome == AttemptOutcome::Unknown;
+        let earlier_server_error = if previous.connection_lost {
+            previous.earlier_server_error
+        } else {
+            Some(previous.message)
+        };
         AttemptFailure { follows_unknown, earlier_server_error, ..self }
     }
 
@@ -369,14 +412,17 @@ impl AttemptFailure {
 
     /// Returns the error for the caller after the last attempt.
     pub(crate) fn into_error(self, kind: CallKind) -> Error {
-        // "Connection refused" does not explain an outage, so append the last error from a reachable member, such as "no leader".
+        // "Connection refused" does not explain an outage, so append the last error from a
+        // reachable member, such as "no leader".
         let message = match self.earlier_server_error.filter(|_| self.connection_lost) {
             Some(answer) => format!("{}; {answer}", self.message),
             None => self.message,
         };
 
-        // An idempotent write is retried after an unknown outcome, so an earlier attempt may have taken effect even if the last one did not.
-        let was_repeated = kind == CallKind::IdempotentWrite && self.follows_unknown && self.is_transient;
+        // An idempotent write is retried after an unknown outcome, so an earlier attempt may have
+        // taken effect even if the last one did not.
+        let was_repeated =
+            kind == CallKind::IdempotentWrite && self.follows_unknown && self.is_transient;
         if kind != CallKind::Read && self.outcome == AttemptOutcome::Unknown || was_repeated {
             return Error::OutcomeUnknown { message };
         }
@@ -384,7 +430,8 @@ impl AttemptFailure {
         let is_tls_failure = self.is_tls_failure;
         match self.code {
             Code::NotFound => Error::NotFound,
-            // A server sends this code with a `RetryInfo` while an upgrade is pending. It uses the same code as etcd.
+            // A server sends this code with a `RetryInfo` while an upgrade is pending. It uses the
+            // same code as etcd.
             Code::FailedPrecondition if self.is_transient => {
                 Error::Unavailable { message, is_tls_failure }
             }
@@ -401,7 +448,8 @@ impl AttemptFailure {
 /// Returns whether the transport guarantees that the server did not process the request.
 pub(crate) fn never_sent(status: &tonic::Status) -> bool {
     let is_unsent = |cause: &(dyn StdError + 'static)| {
-        // h2 reports a graceful GOAWAY only to the streams above the server's last stream id, which the server has not processed.
+        // h2 reports a graceful GOAWAY only to the streams above the server's last stream id, which
+        // the server has not processed.
         let is_after_last = |error: &h2::Error| {
             error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
         };
@@ -480,7 +528,8 @@ mod tests {
 
     #[test]
     fn only_a_write_that_certainly_did_nothing_may_be_sent_again() {
-        // Columns: the server's status, whether a read may be retried, whether a write may be retried.
+        // Columns: the server's status, whether a read may be retried, whether a write may be
+        // retried.
         let table = [
             (Code::Unavailable, Some("not_done"), true, true),
             (Code::Unavailable, Some("unknown"), true, false),
@@ -524,7 +573,8 @@ mod tests {
 
     #[test]
     fn a_call_that_a_learner_has_rejected_goes_to_another_member() {
-        let failure_of = |code, text| AttemptFailure::from_status("a:1", &tonic::Status::new(code, text));
+        let failure_of =
+            |code, text| AttemptFailure::from_status("a:1", &tonic::Status::new(code, text));
         for code in [Code::Unavailable, Code::FailedPrecondition] {
             let failure = failure_of(code, "etcdserver: rpc not supported for learner");
             assert!(failure.allows_retry(CallKind::Read) && failure.allows_retry(CallKind::Write));
@@ -538,7 +588,8 @@ mod tests {
 
     #[test]
     fn an_outdated_token_is_recognized_by_the_message_of_each_release() {
-        let failure_of = |code, text| AttemptFailure::from_status("a:1", &tonic::Status::new(code, text));
+        let failure_of =
+            |code, text| AttemptFailure::from_status("a:1", &tonic::Status::new(code, text));
         for failure in [
             failure_of(Code::InvalidArgument, "etcdserver: revision of auth store is old"),
             failure_of(Code::Unknown, "auth: revision in header is old"),
@@ -562,7 +613,10 @@ mod tests {
         let refused = |previous| AttemptFailure::foreign_cluster("a:1").with_previous(previous);
         let error = |first| refused(Some(refused(first))).into_error(CallKind::IdempotentWrite);
         assert_matches!(error(None), Error::Unavailable { .. });
-        assert_matches!(error(Some(AttemptFailure::timed_out("b:1"))), Error::OutcomeUnknown { .. });
+        assert_matches!(
+            error(Some(AttemptFailure::timed_out("b:1"))),
+            Error::OutcomeUnknown { .. }
+        );
     }
 
     #[test]
@@ -575,7 +629,8 @@ mod tests {
 
     #[test]
     fn outage_errors_are_one_kind_and_each_rejection_is_its_own_kind() {
-        let of = |addr, status| AttemptFailure::from_status(addr, &status).into_error(CallKind::Read);
+        let of =
+            |addr, status| AttemptFailure::from_status(addr, &status).into_error(CallKind::Read);
         let alert = rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA);
         let handshake = |addr| {
             let status = tonic::Status::from_error(std::io::Error::other(alert.clone()).into());

@@ -40,7 +40,8 @@ pub(crate) enum ScriptedReply {
 /// The responses that a test sets for a member, and the calls that the member received.
 #[derive(Debug, Default)]
 pub(crate) struct FakeScript {
-    /// The replies to the next gets, sets, deletes and lists. Once the queue is empty, calls are served normally.
+    /// The replies to the next gets, sets, deletes and lists. Once the queue is empty, calls are
+    /// served normally.
     pub(crate) replies: VecDeque<ScriptedReply>,
     /// The response to `GetServers`.
     pub(crate) servers: Vec<Server>,
@@ -145,7 +146,8 @@ pub(crate) async fn unary<Q: Message + Default + 'static, R: Message + 'static>(
     call: http::Request<Body>,
     respond: impl Fn(Q) -> R,
 ) -> http::Response<Body> {
-    let service = |request: Request<Q>| ready(Ok::<_, Status>(Response::new(respond(request.into_inner()))));
+    let service =
+        |request: Request<Q>| ready(Ok::<_, Status>(Response::new(respond(request.into_inner()))));
     Grpc::new(ProstCodec::<R, Q>::default()).unary(service_fn(service), call).await
 }
 
@@ -154,7 +156,8 @@ pub(crate) fn unimplemented() -> http::Response<Body> {
     Status::unimplemented("").into_http()
 }
 
-/// Advances tokio's clock by `time`. The clock is paused only for this step, because a paused clock also jumps forward whenever a test waits for a socket.
+/// Advances tokio's clock by `time`. The clock is paused only for this step, because a paused clock
+/// also jumps forward whenever a test waits for a socket.
 pub(crate) async fn advance_clock(time: std::time::Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;

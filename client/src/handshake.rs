@@ -27,7 +27,8 @@ const ALERTS: &[(&[Alert], &str)] = &[
     ),
 ];
 
-/// Returns the advice for a failed connection, or `None` if TLS is not the cause. `causes` is the error chain, outermost first.
+/// Returns the advice for a failed connection, or `None` if TLS is not the cause. `causes` is the
+/// error chain, outermost first.
 pub(crate) fn advice<'a>(
     mut causes: impl Iterator<Item = &'a (dyn StdError + 'static)>,
 ) -> Option<&'static str> {
@@ -37,7 +38,9 @@ pub(crate) fn advice<'a>(
         let error: &io::Error =
             cause.downcast_ref().or_else(|| cause.downcast_ref::<h2::Error>()?.get_io())?;
         match error.get_ref()?.downcast_ref() {
-            Some(Error::InvalidCertificate(certificate_error)) => certificate_advice(certificate_error),
+            Some(Error::InvalidCertificate(certificate_error)) => {
+                certificate_advice(certificate_error)
+            }
             Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Some(NO_TLS),
             None if is_connecting && error.kind() == io::ErrorKind::UnexpectedEof => Some(NO_TLS),
             _ => alert_advice(&error.to_string()),
@@ -45,7 +48,8 @@ pub(crate) fn advice<'a>(
     })
 }
 
-/// Returns the message with which a custom verifier rejected a certificate. rustls would print only its `Debug` form.
+/// Returns the message with which a custom verifier rejected a certificate. rustls would print only
+/// its `Debug` form.
 pub(crate) fn verifier_reason(error: &(dyn StdError + 'static)) -> Option<String> {
     match error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()? {
         Error::InvalidCertificate(CertificateError::Other(reason)) => Some(reason.to_string()),
@@ -73,7 +77,8 @@ fn certificate_advice(certificate_error: &CertificateError) -> Option<&'static s
 
 /// Returns the advice for the TLS alert whose error message is `text`.
 ///
-/// In TLS 1.3, the alert arrives through h2, which keeps only the text of the error. So each known alert is formatted by rustls and compared with that text.
+/// In TLS 1.3, the alert arrives through h2, which keeps only the text of the error. So each known
+/// alert is formatted by rustls and compared with that text.
 fn alert_advice(text: &str) -> Option<&'static str> {
     let matches_text = |alert: &Alert| Error::AlertReceived(*alert).to_string() == text;
     ALERTS.iter().find(|(alerts, _)| alerts.iter().any(matches_text)).map(|(_, advice)| *advice)

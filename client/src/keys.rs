@@ -19,7 +19,8 @@ pub struct Keys {
     pub(crate) key: Bytes,
     /// Empty for one key.
     pub(crate) range_end: Bytes,
-    /// True if the range came from an empty prefix. Deletes reject such a range, because the prefix may come from an unset variable, and would remove all keys.
+    /// True if the range came from an empty prefix. Deletes reject such a range, because the prefix
+    /// may come from an unset variable, and would remove all keys.
     pub(crate) is_empty_prefix: bool,
 }
 
@@ -30,7 +31,8 @@ impl Keys {
         Keys::starting_at("")
     }
 
-    /// Returns the range of the keys that begin with `prefix`. An empty prefix matches all keys in a read or a watch. A delete rejects it; use [`Keys::all`] to delete everything.
+    /// Returns the range of the keys that begin with `prefix`. An empty prefix matches all keys in
+    /// a read or a watch. A delete rejects it; use [`Keys::all`] to delete everything.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Keys {
         let (prefix, is_empty_prefix) = (prefix.as_ref(), prefix.as_ref().is_empty());
         Keys { range_end: prefix_end(prefix), is_empty_prefix, ..Keys::starting_at(prefix) }
@@ -46,10 +48,12 @@ impl Keys {
         }
     }
 
-    /// Returns the range from `start` (inclusive) to `end` (exclusive). It is empty unless `end` is greater than `start`.
+    /// Returns the range from `start` (inclusive) to `end` (exclusive). It is empty unless `end` is
+    /// greater than `start`.
     pub fn between(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Keys {
         match end.as_ref() {
-            // In etcd's API, an empty end means a single key, and `\0` means no end. So substitute another empty range.
+            // In etcd's API, an empty end means a single key, and `\0` means no end. So substitute
+            // another empty range.
             [] | [0] => Keys::between([1], [1]),
             end => Keys { range_end: Bytes::copy_from_slice(end), ..Keys::starting_at(start) },
         }

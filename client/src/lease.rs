@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use crate::attempts::MAX_RETRY_DELAY;
 use crate::client::Client;
-use crate::failure::{Error, CallKind, MissingResource};
+use crate::failure::{CallKind, Error, MissingResource};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
-use crate::request::{MAX_RESPONSE_BYTES, CallAttempt};
+use crate::request::{CallAttempt, MAX_RESPONSE_BYTES};
 use crate::transfer::MonitoredChannel;
-use crate::attempts::MAX_RETRY_DELAY;
 
 /// The number of renewals within one time to live.
 const RENEWALS_PER_TTL: u32 = 4;
@@ -35,7 +35,9 @@ impl Lease {
     }
 }
 
-/// Renews a lease in the background, until this handle is dropped or the lease is gone. Renewals are retried throughout any outage. If the cluster keeps rejecting the user until the lease may have expired, the lease counts as gone.
+/// Renews a lease in the background, until this handle is dropped or the lease is gone. Renewals
+/// are retried throughout any outage. If the cluster keeps rejecting the user until the lease may
+/// have expired, the lease counts as gone.
 #[derive(Debug)]
 pub struct KeepAlive {
     /// The lease as of its last renewal. The channel is closed once the lease is gone.
@@ -43,7 +45,9 @@ pub struct KeepAlive {
 }
 
 impl Client {
-    /// Creates a lease. `ttl` is rounded up to whole seconds, and to the cluster's minimum. If the call is retried internally, it may leave behind an extra lease without keys, which simply expires.
+    /// Creates a lease. `ttl` is rounded up to whole seconds, and to the cluster's minimum. If the
+    /// call is retried internally, it may leave behind an extra lease without keys, which simply
+    /// expires.
     ///
     /// # Errors
     /// When no member responded in time, or the cluster has too many leases.
@@ -51,10 +55,12 @@ impl Client {
         self.grant_with_id(0, ttl).await
     }
 
-    /// Creates a lease as [`Client::grant`] does, but with the given id. With 0, the cluster chooses the id.
+    /// Creates a lease as [`Client::grant`] does, but with the given id. With 0, the cluster
+    /// chooses the id.
     ///
     /// # Errors
-    /// Those of [`Client::grant`]. [`Error::Invalid`] when the lease already exists, which an internal retry of this call can also cause.
+    /// Those of [`Client::grant`]. [`Error::Invalid`] when the lease already exists, which an
+    /// internal retry of this call can also cause.
     pub async fn grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, Error> {
         let ttl = ttl.as_secs_f64().ceil() as i64;
         self.call(CallKind::IdempotentWrite, |attempt| async move {
@@ -97,7 +103,11 @@ impl Client {
             Ok(Lease::new(id, responses.message().await?.ok_or_else(unanswered)?.ttl, sent_at))
         };
         let lease = self.call(CallKind::IdempotentWrite, renew).await?;
-        if lease.ttl.is_zero() { Err(self.not_found(MissingResource::Lease(id))) } else { Ok(lease) }
+        if lease.ttl.is_zero() {
+            Err(self.not_found(MissingResource::Lease(id)))
+        } else {
+            Ok(lease)
+        }
     }
 
     /// Renews a lease in the background, four times per time to live.
@@ -136,7 +146,8 @@ impl Client {
         KeepAlive { renewals }
     }
 
-    /// Returns the remaining time to live of a lease, in seconds. If `keys` is true, also returns the attached keys.
+    /// Returns the remaining time to live of a lease, in seconds. If `keys` is true, also returns
+    /// the attached keys.
     ///
     /// # Errors
     /// [`Error::NotFound`] when there is no such lease.
@@ -150,7 +161,11 @@ impl Client {
             Ok(lease_client(attempt).lease_time_to_live(request).await?.into_inner())
         };
         let response = self.call(CallKind::Read, send).await?;
-        if response.ttl < 0 { Err(self.not_found(MissingResource::Lease(id))) } else { Ok(response) }
+        if response.ttl < 0 {
+            Err(self.not_found(MissingResource::Lease(id)))
+        } else {
+            Ok(response)
+        }
     }
 
     /// Returns the ids of all leases.
@@ -181,7 +196,8 @@ impl KeepAlive {
         renewals.changed().await.ok().map(|()| self.lease())
     }
 
-    /// Waits until the lease is gone, or may expire within `margin`. Keep `margin` below half of the time to live.
+    /// Waits until the lease is gone, or may expire within `margin`. Keep `margin` below half of
+    /// the time to live.
     pub async fn expiring(&self, margin: Duration) {
         let mut renewals = self.renewals.clone();
         loop {

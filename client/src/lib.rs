@@ -1,8 +1,14 @@
 //! A client of mökv.
 //!
-//! Every member of a cluster serves every call, so one reachable address is enough. The client discovers the other members through `GetServers`. It sends writes to the leader, which has to process them anyway, and distributes reads over the other voters.
+//! Every member of a cluster serves every call, so one reachable address is enough. The client
+//! discovers the other members through `GetServers`. It sends writes to the leader, which has to
+//! process them anyway, and distributes reads over the other voters.
 //!
-//! The client uses a discovered address only while it has a connection on which that server reported the same cluster id. So it also works through a tunnel, where the advertised addresses are unreachable or belong to another cluster. If the cluster has a single member, the client keeps using the address at which that member responded, because a server that runs on a copy of a data directory may advertise the original's address.
+//! The client uses a discovered address only while it has a connection on which that server
+//! reported the same cluster id. So it also works through a tunnel, where the advertised addresses
+//! are unreachable or belong to another cluster. If the cluster has a single member, the client
+//! keeps using the address at which that member responded, because a server that runs on a copy of
+//! a data directory may advertise the original's address.
 //!
 //! ```text
 //!   set, delete, txn ─────────► leader        another member only if the leader is unreachable
@@ -10,7 +16,9 @@
 //!   status, leave, health ────► the member named by the caller
 //! ```
 //!
-//! A client binds to the first cluster that responds. It switches to another cluster only if all its endpoints belong to that one and no known member of the old cluster responds, as after a restore.
+//! A client binds to the first cluster that responds. It switches to another cluster only if all
+//! its endpoints belong to that one and no known member of the old cluster responds, as after a
+//! restore.
 //!
 //! | task | calls |
 //! |---|---|
@@ -22,10 +30,11 @@
 //! | users and roles | [`Client::user_add`], [`Client::role_grant_permission`], [`Client::auth_enable`] |
 //! | locks and elections | [`Client::lock`], [`Client::try_lock`], [`Client::campaign`] with [`Candidate::lead`], [`Client::observe`] |
 //!
-//! Watches, caches, lease renewals, locks and observers move to another member when their member fails.
+//! Watches, caches, lease renewals, locks and observers move to another member when their member
+//! fails.
 //!
-//! Concurrent calls for single keys are batched on one gRPC stream, a pipeline, which takes a fraction of the CPU time.
-//! [`Client::without_pipelining`] turns that off.
+//! Concurrent calls for single keys are batched on one gRPC stream, a pipeline, which takes a
+//! fraction of the CPU time. [`Client::without_pipelining`] turns that off.
 //!
 //! With access control on, [`Client::with_credentials`] makes the calls as a user.
 //!
@@ -33,11 +42,12 @@
 //!
 //! An [`Error`] shows whether the data may have changed:
 //!
-//! - A read is retried on other members until one responds or [`Options::timeout`] has passed. The client gives
-//!   up on a member that sends nothing, but not on one whose response is still arriving.
-//! - A write is retried only if the last attempt certainly had no effect: the connection was refused,
-//!   or the server said so. Otherwise the client returns [`Error::OutcomeUnknown`], because a retry
-//!   could apply the write twice, the second time after a write of another client.
+//! - A read is retried on other members until one responds or [`Options::timeout`] has passed. The
+//!   client gives up on a member that sends nothing, but not on one whose response is still
+//!   arriving.
+//! - A write is retried only if the last attempt certainly had no effect: the connection was
+//!   refused, or the server said so. Otherwise the client returns [`Error::OutcomeUnknown`],
+//!   because a retry could apply the write twice, the second time after a write of another client.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), mokv_client::Error> {
@@ -52,6 +62,7 @@
 //! ```
 
 mod adaptive;
+mod attempts;
 mod auth;
 mod backup;
 mod builders;
@@ -73,13 +84,12 @@ mod pages;
 mod pipeline;
 mod pool;
 mod proto;
+mod quotas;
 mod reason;
 mod request;
 mod send;
-mod quotas;
 mod space;
 mod transfer;
-mod attempts;
 mod update;
 mod watch;
 

@@ -1,11 +1,12 @@
-//! Reads streamed responses, such as lists and backups, one message at a time and with an idle timeout.
+//! Reads streamed responses, such as lists and backups, one message at a time and with an idle
+//! timeout.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tonic::Streaming;
 
-use crate::failure::{Error, AttemptFailure, CallKind};
+use crate::failure::{AttemptFailure, CallKind, Error};
 use crate::options::Options;
 use crate::proto::api::GetResponse;
 use crate::request::CallAttempt;

@@ -1,8 +1,11 @@
 //! Locks and elections, in the layout of etcd's client libraries.
 //!
-//! Each candidate creates the key `NAME/LEASE`, and the candidate with the oldest key holds the lock. An election is a lock whose keys have values. The client waits with reads and watches instead of the Lock service, so a candidate keeps its position in the queue when a member fails.
+//! Each candidate creates the key `NAME/LEASE`, and the candidate with the oldest key holds the
+//! lock. An election is a lock whose keys have values. The client waits with reads and watches
+//! instead of the Lock service, so a candidate keeps its position in the queue when a member fails.
 //!
-//! Each candidate has its own lease, and releasing the lock revokes that lease. So a delayed retry of the put cannot recreate the key after the release.
+//! Each candidate has its own lease, and releasing the lock revokes that lease. So a delayed retry
+//! of the put cannot recreate the key after the release.
 
 use std::time::Duration;
 
@@ -10,8 +13,9 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::attempts::MAX_RETRY_DELAY;
 use crate::client::Client;
-use crate::failure::{Error, CallKind, MissingResource};
+use crate::failure::{CallKind, Error, MissingResource};
 use crate::keys::Keys;
 use crate::lease::{KeepAlive, Lease};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -19,10 +23,10 @@ use crate::proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
 };
 use crate::proto::mvccpb::KeyValue;
-use crate::attempts::MAX_RETRY_DELAY;
 use crate::watch::WatchError;
 
-/// A candidate in the queue of a lock or an election. If it is dropped without [`release`](Candidate::release), its key stays in the queue until its lease expires.
+/// A candidate in the queue of a lock or an election. If it is dropped without
+/// [`release`](Candidate::release), its key stays in the queue until its lease expires.
 #[derive(Debug)]
 #[must_use = "dropping it ends the renewals, so the lock is lost when its lease expires"]
 pub struct Candidate {
@@ -43,7 +47,8 @@ pub struct Observer {
     reported: Option<Option<KeyValue>>,
 }
 
-/// Revokes a candidate's lease in the background when it is dropped, unless it was disarmed. That removes the candidate from the queue if the call that would return it fails or is cancelled.
+/// Revokes a candidate's lease in the background when it is dropped, unless it was disarmed. That
+/// removes the candidate from the queue if the call that would return it fails or is cancelled.
 struct RevokeGuard<'a> {
     client: &'a Client,
     lease: Option<i64>,
@@ -64,7 +69,8 @@ impl Drop for RevokeGuard<'_> {
         if let (Some(id), Ok(runtime)) = (self.lease, Handle::try_current()) {
             let client = self.client.clone();
             // The result is ignored: if the revocation fails, the lease expires by itself.
-            runtime.spawn(async move { client.revoke_with_kind(CallKind::IdempotentWrite, id).await });
+            runtime
+                .spawn(async move { client.revoke_with_kind(CallKind::IdempotentWrite, id).await });
         }
     }
 }
@@ -72,7 +78,8 @@ impl Drop for RevokeGuard<'_> {
 impl Client {
     /// Waits until this client holds the lock `name`, with a lease of `ttl`.
     ///
-    /// If the call fails or is cancelled, for example by [`tokio::time::timeout`], a background task removes the candidate from the queue immediately.
+    /// If the call fails or is cancelled, for example by [`tokio::time::timeout`], a background
+    /// task removes the candidate from the queue immediately.
     ///
     /// # Errors
     /// Those of [`Client::campaign`] and [`Candidate::elected`].
@@ -84,12 +91,16 @@ impl Client {
         Ok(candidate)
     }
 
-    /// Takes the lock `name` as [`Client::lock`] does, but returns `None` without joining the queue if another candidate is in it. The queue consists of all keys below `name/`, so the lock `jobs` counts as taken while the lock `jobs/1` is held.
+    /// Takes the lock `name` as [`Client::lock`] does, but returns `None` without joining the queue
+    /// if another candidate is in it. The queue consists of all keys below `name/`, so the lock
+    /// `jobs` counts as taken while the lock `jobs/1` is held.
     ///
     /// # Errors
-    /// Those of [`Client::lock`]. After [`Error::OutcomeUnknown`] the caller does not hold the lock.
+    /// Those of [`Client::lock`]. After [`Error::OutcomeUnknown`] the caller does not hold the
+    /// lock.
     pub async fn try_lock(&self, name: &str, ttl: Duration) -> Result<Option<Candidate>, Error> {
-        // The key is created only if the queue is empty. If a failing caller joined the queue even briefly, its key could make other callers fail while nobody holds the lock.
+        // The key is created only if the queue is empty. If a failing caller joined the queue even
+        // briefly, its key could make other callers fail while nobody holds the lock.
         let is_empty = Compare::absent(queue_of(name));
         let (candidate, revoke_guard) = self.join(name, Bytes::new(), ttl, Some(is_empty)).await?;
 
@@ -99,7 +110,9 @@ impl Client {
             candidate.release().await?;
             None
         } else {
-            timeout(self.pool.options().timeout, candidate.elected()).await.map_err(timed_out)??;
+            timeout(self.pool.options().timeout, candidate.elected())
+                .await
+                .map_err(timed_out)??;
             Some(candidate)
         };
 
@@ -110,10 +123,12 @@ impl Client {
     /// Joins the queue of `name` with a value for observers, and with a lease of `ttl` that is
     /// renewed in the background.
     ///
-    /// **It returns before the candidate is elected**, unlike `Campaign` of etcd's Go client. Call [`Candidate::lead`] to wait for the election.
+    /// **It returns before the candidate is elected**, unlike `Campaign` of etcd's Go client. Call
+    /// [`Candidate::lead`] to wait for the election.
     ///
     /// # Errors
-    /// When no member responded in time. If a key was created, it is removed in the background, or expires with its lease.
+    /// When no member responded in time. If a key was created, it is removed in the background, or
+    /// expires with its lease.
     pub async fn campaign(
         &self,
         name: &str,
@@ -128,7 +143,8 @@ impl Client {
         Ok(candidate)
     }
 
-    /// Grants a lease, and creates the candidate's key unless `condition` is false. If no key was created, the candidate's revision is 0.
+    /// Grants a lease, and creates the candidate's key unless `condition` is false. If no key was
+    /// created, the candidate's revision is 0.
     async fn join(
         &self,
         name: &str,
@@ -152,13 +168,15 @@ impl Client {
         };
 
         let get = RangeRequest::new(&candidate.key).keys_only();
-        // The transaction is idempotent: the fence requires that the key does not exist yet, so a retry only reads the key that the first attempt created.
+        // The transaction is idempotent: the fence requires that the key does not exist yet, so a
+        // retry only reads the key that the first attempt created.
         let mut request =
             candidate.fenced_txn().then(candidate.put(value)).then(get.clone()).otherwise(get);
         request.compare.extend(condition);
         let response = self.txn_with_kind(CallKind::IdempotentWrite, request).await;
         if matches!(response, Err(Error::Invalid { .. } | Error::Other { .. })) {
-            // The cluster is reachable, so revoke the lease now. The program may exit on this error before the guard's background task has run.
+            // The cluster is reachable, so revoke the lease now. The program may exit on this error
+            // before the guard's background task has run.
             let _ = self.revoke_with_kind(CallKind::IdempotentWrite, lease.id).await;
         }
 
@@ -190,7 +208,8 @@ impl Candidate {
         &self.key
     }
 
-    /// Returns the fencing revision: the revision at which the key was created. Each later holder of the lock has a higher one.
+    /// Returns the fencing revision: the revision at which the key was created. Each later holder
+    /// of the lock has a higher one.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.create_revision.cast_unsigned()
@@ -202,14 +221,17 @@ impl Candidate {
         self.keep_alive.lease()
     }
 
-    /// Returns a comparison for transactions. Once the candidate is elected, the comparison is true exactly as long as the candidate holds the lock. **It is also true while the candidate is still waiting**, so after [`Client::campaign`], use the one that [`Candidate::lead`] returns.
+    /// Returns a comparison for transactions. Once the candidate is elected, the comparison is true
+    /// exactly as long as the candidate holds the lock. **It is also true while the candidate is
+    /// still waiting**, so after [`Client::campaign`], use the one that [`Candidate::lead`]
+    /// returns.
     #[must_use]
     pub fn fence(&self) -> Compare {
         Compare::create_revision(&self.key).equals(self.revision())
     }
 
-    /// Waits until the candidate is [elected](Candidate::elected), and returns its [fence](Candidate::fence):
-    /// a comparison that is true exactly as long as it leads.
+    /// Waits until the candidate is [elected](Candidate::elected), and returns its
+    /// [fence](Candidate::fence): a comparison that is true exactly as long as it leads.
     ///
     /// # Errors
     /// Those of [`Candidate::elected`].
@@ -218,7 +240,9 @@ impl Candidate {
         Ok(self.fence())
     }
 
-    /// Waits until the candidate holds the lock and its lease has at least half of its time to live left. Keeps waiting during an outage. Returns a revision at which the candidate held the lock.
+    /// Waits until the candidate holds the lock and its lease has at least half of its time to live
+    /// left. Keeps waiting during an outage. Returns a revision at which the candidate held the
+    /// lock.
     ///
     /// # Errors
     /// [`Error::NotFound`] when its key was removed, or its lease has ended.
@@ -237,12 +261,15 @@ impl Candidate {
         }
     }
 
-    /// Waits until the candidate's key is gone, or its lease may expire within `margin`. Set `margin` to the time that the holder needs to stop its work, and keep it below half of the time to live.
+    /// Waits until the candidate's key is gone, or its lease may expire within `margin`. Set
+    /// `margin` to the time that the holder needs to stop its work, and keep it below half of the
+    /// time to live.
     pub async fn lost(&self, margin: Duration) {
         let removed = async {
             while let Ok((revision, _)) = self.position().await {
                 if self.wait_for_change(revision).await.is_err() {
-                    // The cluster rejected the watch, for example at its limit on watches. Fall back to polling once per renewal.
+                    // The cluster rejected the watch, for example at its limit on watches. Fall
+                    // back to polling once per renewal.
                     self.keep_alive.renewed().await;
                 }
             }
@@ -274,14 +301,16 @@ impl Candidate {
         }
     }
 
-    /// Returns the current revision, and the key that precedes the candidate's in the queue. Fails if the candidate's key is gone.
+    /// Returns the current revision, and the key that precedes the candidate's in the queue. Fails
+    /// if the candidate's key is gone.
     async fn position(&self) -> Result<(u64, Option<KeyValue>), Error> {
         let predecessor = RangeRequest {
             max_create_revision: self.create_revision - 1,
             ..first_of(queue_of(&self.name), SortOrder::Descend).keys_only()
         };
         let request = self.fenced_txn().then(predecessor);
-        let response = with_retries(|| self.client.txn_with_kind(CallKind::Read, request.clone())).await?;
+        let response =
+            with_retries(|| self.client.txn_with_kind(CallKind::Read, request.clone())).await?;
         if !response.succeeded {
             return Err(self.lost_error());
         }
@@ -292,7 +321,8 @@ impl Candidate {
         self.client.wait_for_change(self.key().into(), revision).await
     }
 
-    /// Returns a transaction that succeeds only if the candidate's key has the expected create revision.
+    /// Returns a transaction that succeeds only if the candidate's key has the expected create
+    /// revision.
     fn fenced_txn(&self) -> TxnRequest {
         TxnRequest::new().when(self.fence())
     }
@@ -307,7 +337,9 @@ impl Candidate {
 }
 
 impl Observer {
-    /// Returns the leader's key and value, or `None` if there is no leader. The first call returns the current state. Each later call waits for a change, also during an outage, and returns the latest state, so it may skip intermediate states.
+    /// Returns the leader's key and value, or `None` if there is no leader. The first call returns
+    /// the current state. Each later call waits for a change, also during an outage, and returns
+    /// the latest state, so it may skip intermediate states.
     ///
     /// # Errors
     /// When no member responds to the first call in time, or the cluster rejects a call.
@@ -326,7 +358,8 @@ impl Observer {
     }
 }
 
-/// Retries a read without a time limit, until it succeeds or fails with an error that is not transient.
+/// Retries a read without a time limit, until it succeeds or fails with an error that is not
+/// transient.
 async fn with_retries<T, F: Future<Output = Result<T, Error>>>(
     read: impl Fn() -> F,
 ) -> Result<T, Error> {

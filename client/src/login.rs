@@ -6,7 +6,8 @@
 //!                           └── once per attempt ─┘
 //! ```
 //!
-//! The client does not track when a token expires. It logs in again when a member rejects the token. The rejected call had no effect, so even a write is safe to send again.
+//! The client does not track when a token expires. It logs in again when a member rejects the
+//! token. The rejected call had no effect, so even a write is safe to send again.
 
 use std::fmt;
 use std::panic::RefUnwindSafe;
@@ -24,7 +25,8 @@ use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::reason::ErrorReason;
 use crate::request::CallAttempt;
 
-/// For this long after a rejected login, calls fail with the same error instead of logging in again. Each login costs the server a password hash.
+/// For this long after a rejected login, calls fail with the same error instead of logging in
+/// again. Each login costs the server a password hash.
 const REJECTION_CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// The name and password of a user. `Debug` omits the password.
@@ -43,7 +45,9 @@ impl Credentials {
         Credentials::with_password_source(user, move || password.clone())
     }
 
-    /// Creates credentials that call `source` for the password at each login, so that they pick up a changed password. If the cluster rejects the new password, the last accepted password is tried too.
+    /// Creates credentials that call `source` for the password at each login, so that they pick up
+    /// a changed password. If the cluster rejects the new password, the last accepted password is
+    /// tried too.
     pub fn with_password_source(
         user: impl Into<String>,
         source: impl Fn() -> String + Send + Sync + RefUnwindSafe + 'static,
@@ -51,13 +55,19 @@ impl Credentials {
         Credentials { user: user.into(), password: Arc::new(source), accepted: Arc::default() }
     }
 
-    /// Calls `Authenticate` with the current password. If that is wrong, retries with the last accepted password.
-    pub(crate) async fn exchange_for_token(&self, attempt: CallAttempt) -> Result<LoginSession, Status> {
+    /// Calls `Authenticate` with the current password. If that is wrong, retries with the last
+    /// accepted password.
+    pub(crate) async fn exchange_for_token(
+        &self,
+        attempt: CallAttempt,
+    ) -> Result<LoginSession, Status> {
         let accepted = || self.accepted.lock().expect("no panic");
         let password = (self.password)();
         let previous = accepted().clone().filter(|previous| *previous != password);
         let is_wrong = |status: &Status| {
-            AttemptFailure::from_status(&attempt.addr, status).into_error(CallKind::Read).is_unauthenticated()
+            AttemptFailure::from_status(&attempt.addr, status)
+                .into_error(CallKind::Read)
+                .is_unauthenticated()
         };
 
         match (self.authenticate(attempt.clone(), password.clone()).await, previous) {
@@ -68,7 +78,11 @@ impl Credentials {
         }
     }
 
-    async fn authenticate(&self, attempt: CallAttempt, password: String) -> Result<LoginSession, Status> {
+    async fn authenticate(
+        &self,
+        attempt: CallAttempt,
+        password: String,
+    ) -> Result<LoginSession, Status> {
         let request = attempt.request(AuthenticateRequest { name: self.user.clone(), password });
         match AuthClient::new(attempt.channel).authenticate(request).await {
             Ok(response) => {
@@ -102,7 +116,9 @@ pub(crate) struct LoginSession {
 impl LoginSession {
     /// Returns whether a call of this session failed in a way that a new login may fix.
     pub(crate) fn is_invalidated_by(&self, failure: &AttemptFailure) -> bool {
-        // A session has no token if access control was off at the login. Once it is turned on, such calls get only the permissions of the client certificate, so a denied permission also calls for a new login.
+        // A session has no token if access control was off at the login. Once it is turned on, such
+        // calls get only the permissions of the client certificate, so a denied permission also
+        // calls for a new login.
         failure.is_rejection(Code::Unauthenticated)
             || self.token.is_none() && failure.is_rejection(Code::PermissionDenied)
     }
@@ -111,7 +127,8 @@ impl LoginSession {
 /// A user's credentials and the result of the last login, shared by all clones of a client.
 pub(crate) struct SharedLogin {
     pub(crate) credentials: Credentials,
-    /// Stays locked during a login, so that concurrent calls wait for that login instead of starting their own.
+    /// Stays locked during a login, so that concurrent calls wait for that login instead of
+    /// starting their own.
     state: Mutex<LoginState>,
 }
 
@@ -121,7 +138,8 @@ enum LoginState {
     Rejected { failure: AttemptFailure, until: Instant },
 }
 
-// Each change of the state is a single assignment, so a panic cannot leave it inconsistent. Without this impl, `Client` would not be `UnwindSafe`.
+// Each change of the state is a single assignment, so a panic cannot leave it inconsistent. Without
+// this impl, `Client` would not be `UnwindSafe`.
 impl RefUnwindSafe for SharedLogin {}
 
 impl SharedLogin {
@@ -137,7 +155,8 @@ impl SharedLogin {
         }
     }
 
-    /// Returns the current session. Runs `log_in` first if there is none, or if it is the one that the caller has found to be invalid.
+    /// Returns the current session. Runs `log_in` first if there is none, or if it is the one that
+    /// the caller has found to be invalid.
     pub(crate) async fn session<F: Future<Output = Result<LoginSession, AttemptFailure>>>(
         &self,
         invalid_session: Option<&Arc<LoginSession>>,
@@ -145,7 +164,9 @@ impl SharedLogin {
     ) -> Result<Arc<LoginSession>, AttemptFailure> {
         let mut state = self.state.lock().await;
         match &*state {
-            LoginState::LoggedIn(session) if invalid_session.is_none_or(|invalid| !Arc::ptr_eq(invalid, session)) => {
+            LoginState::LoggedIn(session)
+                if invalid_session.is_none_or(|invalid| !Arc::ptr_eq(invalid, session)) =>
+            {
                 return Ok(Arc::clone(session));
             }
             LoginState::Rejected { failure, until } if Instant::now() < *until => {
@@ -189,7 +210,8 @@ mod tests {
         assert!(failure.into_error(CallKind::Read).is_unauthenticated());
     }
 
-    /// Requests a session with a fake login that ends with `code`, and counts the logins in `count`.
+    /// Requests a session with a fake login that ends with `code`, and counts the logins in
+    /// `count`.
     async fn session(
         login: &SharedLogin,
         invalid_session: Option<&Arc<LoginSession>>,

@@ -1,7 +1,7 @@
 //! Calls of etcd's API for members and alarms. They also work with etcd.
 
 use crate::client::Client;
-use crate::failure::{Error, CallKind};
+use crate::failure::{CallKind, Error};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -11,7 +11,8 @@ use crate::proto::etcdserverpb::{
 };
 
 impl Client {
-    /// Returns the member list from the local state of one member. It needs no quorum, so the list may be stale.
+    /// Returns the member list from the local state of one member. It needs no quorum, so the list
+    /// may be stale.
     ///
     /// # Errors
     /// When no member responded in time.
@@ -30,14 +31,15 @@ impl Client {
     /// [`Error::OutcomeUnknown`] when the id may have been reserved.
     pub async fn member_add(&self, peer_urls: &[String]) -> Result<MemberAddResponse, Error> {
         self.call(CallKind::Write, |attempt| async move {
-            let request =
-                attempt.request(MemberAddRequest { peer_urls: peer_urls.to_vec(), is_learner: false });
+            let request = attempt
+                .request(MemberAddRequest { peer_urls: peer_urls.to_vec(), is_learner: false });
             Ok(ClusterClient::new(attempt.channel).member_add(request).await?.into_inner())
         })
         .await
     }
 
-    /// Removes the member or the reservation with this member id. Unlike [`Client::remove`], it also removes a running member, and ignores `min-voters`.
+    /// Removes the member or the reservation with this member id. Unlike [`Client::remove`], it
+    /// also removes a running member, and ignores `min-voters`.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been removed. Any other error means it was not.
@@ -56,10 +58,17 @@ impl Client {
     /// [`Error::OutcomeUnknown`] when the alarm may have changed. Any other error means it did not.
     pub async fn alarm(&self, request: AlarmRequest) -> Result<Vec<AlarmMember>, Error> {
         let is_read = request.action() == AlarmAction::Get;
-        self.call(if is_read { CallKind::Read } else { CallKind::IdempotentWrite }, |attempt| async move {
-            let request = attempt.request(request);
-            Ok(MaintenanceClient::new(attempt.channel).alarm(request).await?.into_inner().alarms)
-        })
+        self.call(
+            if is_read { CallKind::Read } else { CallKind::IdempotentWrite },
+            |attempt| async move {
+                let request = attempt.request(request);
+                Ok(MaintenanceClient::new(attempt.channel)
+                    .alarm(request)
+                    .await?
+                    .into_inner()
+                    .alarms)
+            },
+        )
         .await
     }
 }

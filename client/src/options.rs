@@ -7,18 +7,22 @@ use tonic::transport::ClientTlsConfig;
 
 use crate::failure::Error;
 
-/// The cap on all timeouts: a century. Adding a much longer duration to an `Instant` would overflow.
+/// The cap on all timeouts: a century. Adding a much longer duration to an `Instant` would
+/// overflow.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(100 * 365 * 24);
 
-/// The options of a [`Client`](crate::Client). No duration may be zero; [`Duration::MAX`] means no limit.
-/// `Debug` omits the certificates and the key.
+/// The options of a [`Client`](crate::Client). No duration may be zero; [`Duration::MAX`] means no
+/// limit. `Debug` omits the certificates and the key.
 ///
 /// A later release may add options, so end a struct literal with `..Options::default()`.
 #[derive(Clone)]
 pub struct Options {
-    /// The timeout of a call, across all its attempts. For a list or a backup, it is an idle timeout: it limits only the time in which nothing arrives.
+    /// The timeout of a call, across all its attempts. For a list or a backup, it is an idle
+    /// timeout: it limits only the time in which nothing arrives.
     pub timeout: Duration,
-    /// The idle timeout of one attempt of a read. If no part of the response arrives for this long, the client tries the next member, with twice the timeout. It does not apply to writes, because a write is not retried while its outcome is unknown.
+    /// The idle timeout of one attempt of a read. If no part of the response arrives for this long,
+    /// the client tries the next member, with twice the timeout. It does not apply to writes,
+    /// because a write is not retried while its outcome is unknown.
     pub try_timeout: Duration,
     /// The time limit for opening a connection.
     pub connect_timeout: Duration,
@@ -26,11 +30,14 @@ pub struct Options {
     pub keepalive_interval: Duration,
     /// The time to wait for the response to a keepalive PING, before the connection is closed.
     pub keepalive_timeout: Duration,
-    /// Whether the client discovers the members of the cluster, and sends each call to the most suitable one. If `false`, it calls only the given endpoints, for example to check that they are serving.
+    /// Whether the client discovers the members of the cluster, and sends each call to the most
+    /// suitable one. If `false`, it calls only the given endpoints, for example to check that they
+    /// are serving.
     pub discover: bool,
     /// The CA that the client trusts, and its own certificate if the members require one. The
     /// certificate of a member must be valid for the host of its address. `None` for plaintext.
-    /// Error messages refer to these settings by the flags of the `mokv` command, such as `--cacert`.
+    /// Error messages refer to these settings by the flags of the `mokv` command, such as
+    /// `--cacert`.
     pub tls: Option<ClientTlsConfig>,
 }
 
@@ -49,7 +56,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Rejects a duration of zero, with which no call could succeed, and caps all durations at `MAX_TIMEOUT`.
+    /// Rejects a duration of zero, with which no call could succeed, and caps all durations at
+    /// `MAX_TIMEOUT`.
     pub(crate) fn checked(mut self) -> Result<Options, Error> {
         for (name, time) in [
             ("timeout", &mut self.timeout),
@@ -69,7 +77,8 @@ impl Options {
     }
 }
 
-// Not derived, because the `Debug` of tonic's TLS configuration prints the bytes of the private key.
+// Not derived, because the `Debug` of tonic's TLS configuration prints the bytes of the private
+// key.
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")

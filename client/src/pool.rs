@@ -1,6 +1,9 @@
-//! Tracks the cluster's members and the connections to them, and chooses the member for each attempt of a call.
+//! Tracks the cluster's members and the connections to them, and chooses the member for each
+//! attempt of a call.
 //!
-//! The *seeds* are the endpoints that the program has passed to the client. All other addresses are discovered from the cluster, and are used only after the server there has reported the same cluster id.
+//! The *seeds* are the endpoints that the program has passed to the client. All other addresses are
+//! discovered from the cluster, and are used only after the server there has reported the same
+//! cluster id.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,13 +12,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::connection::{MemberConnection, ClusterIdentity, TlsSource};
-use crate::failure::{Error, CallKind};
+use crate::connection::{ClusterIdentity, MemberConnection, TlsSource};
+use crate::failure::{CallKind, Error};
 use crate::options::Options;
 use crate::pipeline::PipelineSet;
 use crate::proto::api::Server;
 
-/// For this long after its connection has failed, a member is tried last, so that calls do not keep waiting for a dead member.
+/// For this long after its connection has failed, a member is tried last, so that calls do not keep
+/// waiting for a dead member.
 const COOL_DOWN: Duration = Duration::from_secs(1);
 /// The age at which the list of members is requested again.
 pub(crate) const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,7 +35,8 @@ pub(crate) struct MemberPool {
 
 #[derive(Debug, Default)]
 struct MemberPoolState {
-    /// The id of the cluster to which the client is bound: that of the first seed that responded. Only [`MemberPool::end_cluster_poll`] switches to another cluster.
+    /// The id of the cluster to which the client is bound: that of the first seed that responded.
+    /// Only [`MemberPool::end_cluster_poll`] switches to another cluster.
     cluster: Option<String>,
     /// True while a background task requests the cluster id at all known addresses.
     is_polling_clusters: bool,
@@ -39,11 +44,14 @@ struct MemberPoolState {
     leader: Option<String>,
     /// The other voters' addresses.
     followers: Vec<String>,
-    /// True if the seeds are non-voters. Reads then prefer the seeds, because the voters may be far away.
+    /// True if the seeds are non-voters. Reads then prefer the seeds, because the voters may be far
+    /// away.
     prefers_seeds: bool,
-    /// The connection to each address in use. A refresh of the member list drops those that are neither seeds nor members.
+    /// The connection to each address in use. A refresh of the member list drops those that are
+    /// neither seeds nor members.
     connections: BTreeMap<String, MemberConnection>,
-    /// True if discovered addresses may need a check of their cluster id: the member list was updated, or a connection has failed, since the last [`MemberPool::claim_unverified`].
+    /// True if discovered addresses may need a check of their cluster id: the member list was
+    /// updated, or a connection has failed, since the last [`MemberPool::claim_unverified`].
     is_verification_due: bool,
     /// The addresses whose cluster id is being requested in the background.
     verifying: BTreeSet<String>,
@@ -58,7 +66,8 @@ struct MemberPoolState {
 impl MemberPool {
     /// Creates a pool that knows only the given addresses, `host:port` each.
     pub(crate) fn new(endpoints: Vec<String>, options: Options) -> Result<MemberPool, Error> {
-        // This check comes first because the other errors quote an endpoint. If a list was split at a comma within a password, an endpoint without the `@` holds a part of that password.
+        // This check comes first because the other errors quote an endpoint. If a list was split at
+        // a comma within a password, an endpoint without the `@` holds a part of that password.
         endpoints.iter().try_for_each(|endpoint| reject_userinfo(endpoint))?;
         let seeds: Vec<String> =
             endpoints.iter().map(|text| normalize(text)).collect::<Result<_, _>>()?;
@@ -83,12 +92,14 @@ impl MemberPool {
         &self.options
     }
 
-    /// Returns the address for the next attempt, and advances the round robin. `failed` is the address of the previous attempt, which is avoided.
+    /// Returns the address for the next attempt, and advances the round robin. `failed` is the
+    /// address of the previous attempt, which is avoided.
     pub(crate) fn choose(&self, kind: CallKind, failed: Option<&str>) -> String {
         self.best(kind, failed, 1)
     }
 
-    /// Returns an address as `choose` does, but does not advance the round robin. Otherwise a refresh between two retries would make the retries skip members.
+    /// Returns an address as `choose` does, but does not advance the round robin. Otherwise a
+    /// refresh between two retries would make the retries skip members.
     pub(crate) fn peek(&self, kind: CallKind, failed: Option<&str>) -> String {
         self.best(kind, failed, 0)
     }
@@ -101,9 +112,11 @@ impl MemberPool {
         best
     }
 
-    /// Chooses the member for the first attempt of a call. Returns the pipelines of its connection, and whether a background verification or refresh of the members is due.
+    /// Chooses the member for the first attempt of a call. Returns the pipelines of its connection,
+    /// and whether a background verification or refresh of the members is due.
     ///
-    /// Returns `None` unless the member runs mökv, and has an open connection that is verified to belong to this client's cluster.
+    /// Returns `None` unless the member runs mökv, and has an open connection that is verified to
+    /// belong to this client's cluster.
     pub(crate) fn choose_pipelines(
         &self,
         kind: CallKind,
@@ -127,7 +140,11 @@ impl MemberPool {
     pub(crate) fn addresses(&self) -> Vec<String> {
         let state = self.lock();
         let mut seen = BTreeSet::new();
-        state.candidates(CallKind::Read, &self.seeds).filter(|addr| seen.insert(*addr)).cloned().collect()
+        state
+            .candidates(CallKind::Read, &self.seeds)
+            .filter(|addr| seen.insert(*addr))
+            .cloned()
+            .collect()
     }
 
     /// Returns the connection to `addr`. Replaces one that is closed.
@@ -138,7 +155,9 @@ impl MemberPool {
         } else {
             normalize(addr)?.into()
         };
-        if let Some(connection) = state.connections.get(&*addr).filter(|existing| !existing.is_closed()) {
+        if let Some(connection) =
+            state.connections.get(&*addr).filter(|existing| !existing.is_closed())
+        {
             return Ok(connection.clone());
         }
         let connection = MemberConnection::new(&addr, &self.options, self.tls.as_ref())?;
@@ -146,7 +165,8 @@ impl MemberPool {
         Ok(connection)
     }
 
-    /// Returns whether the connection to `addr` belongs to this client's cluster, and drops it if not. The first seed that responds determines that cluster.
+    /// Returns whether the connection to `addr` belongs to this client's cluster, and drops it if
+    /// not. The first seed that responds determines that cluster.
     pub(crate) fn admit(&self, addr: &str, connection: &MemberConnection) -> bool {
         let mut state = self.lock();
         let is_seed = self.seeds.iter().any(|seed| seed == addr);
@@ -163,16 +183,22 @@ impl MemberPool {
         is_admitted
     }
 
-    /// Begins a poll of the cluster ids at all known addresses, and returns those addresses. Returns `None` if a poll is already running. The caller must then call [`MemberPool::end_cluster_poll`].
+    /// Begins a poll of the cluster ids at all known addresses, and returns those addresses.
+    /// Returns `None` if a poll is already running. The caller must then call
+    /// [`MemberPool::end_cluster_poll`].
     pub(crate) fn claim_cluster_poll(&self) -> Option<BTreeSet<String>> {
         let mut state = self.lock();
         let is_claimed = std::mem::replace(&mut state.is_polling_clusters, true);
         (!is_claimed).then(|| state.candidates(CallKind::Read, &self.seeds).cloned().collect())
     }
 
-    /// Ends a poll of cluster ids, and switches to another cluster if no address belongs to the current one any more. `clusters` has the identity that each address reported.
+    /// Ends a poll of cluster ids, and switches to another cluster if no address belongs to the
+    /// current one any more. `clusters` has the identity that each address reported.
     ///
-    /// An unrelated cluster may have taken over one address during an outage, so all seeds must report the new cluster. The exception is a recovery from a lost majority, after which most seeds never respond again: one seed is enough if its cluster lists the current one as a former id.
+    /// An unrelated cluster may have taken over one address during an outage, so all seeds must
+    /// report the new cluster. The exception is a recovery from a lost majority, after which most
+    /// seeds never respond again: one seed is enough if its cluster lists the current one as a
+    /// former id.
     pub(crate) fn end_cluster_poll(&self, clusters: &BTreeMap<String, ClusterIdentity>) {
         let mut state = self.lock();
         state.is_polling_clusters = false;
@@ -185,11 +211,16 @@ impl MemberPool {
         let is_proven = at_seeds.len() == self.seeds.len()
             || at_seeds.iter().any(|cluster| cluster.former_ids.iter().any(is_current));
         if is_proven && at_seeds.iter().all(|cluster| cluster.id == at_seeds[0].id) {
-            *state = MemberPoolState { cluster: Some(at_seeds[0].id.clone()), ..MemberPoolState::default() };
+            *state = MemberPoolState {
+                cluster: Some(at_seeds[0].id.clone()),
+                ..MemberPoolState::default()
+            };
         }
     }
 
-    /// Returns the discovered voters whose cluster id is not verified yet, and marks them as being verified. The caller must request their ids, and then call [`MemberPool::end_verification`] for each.
+    /// Returns the discovered voters whose cluster id is not verified yet, and marks them as being
+    /// verified. The caller must request their ids, and then call [`MemberPool::end_verification`]
+    /// for each.
     pub(crate) fn claim_unverified(&self) -> Vec<String> {
         let mut state = self.lock();
         if !std::mem::take(&mut state.is_verification_due) {
@@ -204,7 +235,8 @@ impl MemberPool {
         addrs
     }
 
-    /// Ends the verification of `addr`, and drops its connection unless it belongs to this client's cluster. A real member may take over the address later, and then needs a new connection.
+    /// Ends the verification of `addr`, and drops its connection unless it belongs to this client's
+    /// cluster. A real member may take over the address later, and then needs a new connection.
     pub(crate) fn end_verification(&self, addr: &str) {
         let mut state = self.lock();
         state.verifying.remove(addr);
@@ -213,7 +245,8 @@ impl MemberPool {
         }
     }
 
-    /// Stores the member list that the server at `from` has returned. Ignores the list if it comes from another `cluster`, or has no valid address.
+    /// Stores the member list that the server at `from` has returned. Ignores the list if it comes
+    /// from another `cluster`, or has no valid address.
     pub(crate) fn update_members(
         &self,
         from: &str,
@@ -221,7 +254,9 @@ impl MemberPool {
         servers: &[Server],
         non_voters: &[Server],
     ) {
-        // Keep calling a sole member at the address where it responded. It may run on a copy of another server's data directory, and then has the same ids and advertises the original's address.
+        // Keep calling a sole member at the address where it responded. It may run on a copy of
+        // another server's data directory, and then has the same ids and advertises the original's
+        // address.
         let servers = match servers {
             [sole] if self.may_be_at(sole, from) => {
                 &[Server { rpc_addr: from.to_owned(), ..sole.clone() }]
@@ -249,7 +284,9 @@ impl MemberPool {
             .map(|server| server.rpc_addr.clone())
             .collect();
 
-        // Detect whether the program was pointed at non-voters. A non-voter appears in `servers` only in its own response, and only a seed can have led to it. That test also works if the seed is spelled differently from the advertised address.
+        // Detect whether the program was pointed at non-voters. A non-voter appears in `servers`
+        // only in its own response, and only a seed can have led to it. That test also works if the
+        // seed is spelled differently from the advertised address.
         let is_given =
             |server: &Server| self.seeds.contains(&server.rpc_addr) || servers.contains(&server);
         let has_voter_seed =
@@ -261,21 +298,26 @@ impl MemberPool {
         state.connections.retain(|addr, _| known.contains(addr));
     }
 
-    /// Returns false if the server at `addr` is known not to be `member`, for example because it is joining or leaving the cluster.
+    /// Returns false if the server at `addr` is known not to be `member`, for example because it is
+    /// joining or leaving the cluster.
     fn may_be_at(&self, member: &Server, addr: &str) -> bool {
         let state = self.lock();
         let identity = state.connections.get(addr).and_then(MemberConnection::cluster_identity);
-        identity.is_none_or(|identity| identity.node_id.is_empty() || identity.node_id == member.node_id)
+        identity.is_none_or(|identity| {
+            identity.node_id.is_empty() || identity.node_id == member.node_id
+        })
     }
 
-    /// Records that the connection to `addr` has failed, so that the address is tried last for `COOL_DOWN`.
+    /// Records that the connection to `addr` has failed, so that the address is tried last for
+    /// `COOL_DOWN`.
     pub(crate) fn start_cool_down(&self, addr: &str) {
         let mut state = self.lock();
         state.is_verification_due = true;
         state.cool_downs.insert(addr.to_owned(), Instant::now() + COOL_DOWN);
     }
 
-    /// Returns `true` if the member list is due for a refresh, which the caller must then make. Only one caller per interval gets `true`.
+    /// Returns `true` if the member list is due for a refresh, which the caller must then make.
+    /// Only one caller per interval gets `true`.
     pub(crate) fn claim_refresh(&self) -> bool {
         let mut state = self.lock();
         let now = Instant::now();
@@ -292,14 +334,17 @@ impl MemberPool {
 }
 
 impl MemberPoolState {
-    /// Returns the most preferred address that is a seed or verified. Avoids `failed` and the addresses that are cooling down, unless there is no other.
+    /// Returns the most preferred address that is a seed or verified. Avoids `failed` and the
+    /// addresses that are cooling down, unless there is no other.
     fn best<'a>(&'a self, kind: CallKind, failed: Option<&str>, seeds: &'a [String]) -> &'a String {
         let usable = || {
             self.candidates(kind, seeds)
                 .filter(|addr| seeds.contains(addr) || self.is_verified(addr))
         };
-        let failures = |addr: &&String| (failed == Some(addr.as_str()), self.cool_downs.contains_key(*addr));
-        // `find` and `min_by_key` both return the first of equal candidates, which keeps the order of preference.
+        let failures =
+            |addr: &&String| (failed == Some(addr.as_str()), self.cool_downs.contains_key(*addr));
+        // `find` and `min_by_key` both return the first of equal candidates, which keeps the order
+        // of preference.
         let best = usable().find(|addr| failures(addr) == (false, false));
         best.or_else(|| usable().min_by_key(failures)).expect("a pool has a seed")
     }
@@ -317,9 +362,11 @@ impl MemberPoolState {
         self.cluster.is_some() && connection.cluster() == self.cluster.as_deref()
     }
 
-    /// Returns all addresses in order of preference: the leader first for a write, and the next follower for a read.
+    /// Returns all addresses in order of preference: the leader first for a write, and the next
+    /// follower for a read.
     ///
-    /// The seeds come last, as a fallback in case all known members have been replaced. If the seeds are non-voters, they come before the followers, which may be far away.
+    /// The seeds come last, as a fallback in case all known members have been replaced. If the
+    /// seeds are non-voters, they come before the followers, which may be far away.
     fn candidates<'a>(
         &'a self,
         kind: CallKind,
@@ -335,7 +382,8 @@ impl MemberPoolState {
     }
 }
 
-/// Rejects an endpoint of the form `user:password@host`, without quoting it. Most other errors quote their endpoint, and would leak the password.
+/// Rejects an endpoint of the form `user:password@host`, without quoting it. Most other errors
+/// quote their endpoint, and would leak the password.
 fn reject_userinfo(endpoint: &str) -> Result<(), Error> {
     if endpoint.contains('@') {
         let message = "an endpoint has an @; write host:port, and give the user as credentials";
@@ -383,7 +431,10 @@ mod tests {
 
     fn identity_at(addr: &str, id: &str, former_ids: &[&str]) -> (String, ClusterIdentity) {
         let former_ids = former_ids.iter().map(ToString::to_string).collect();
-        (addr.to_owned(), ClusterIdentity { id: id.to_owned(), former_ids, ..ClusterIdentity::default() })
+        (
+            addr.to_owned(),
+            ClusterIdentity { id: id.to_owned(), former_ids, ..ClusterIdentity::default() },
+        )
     }
 
     fn pool_of_three() -> MemberPool {
@@ -413,7 +464,8 @@ mod tests {
         assert_eq!(both, ["a:1", "c:1"]);
     }
 
-    /// Returns a pool whose seed is the node `a1`, and whose member list has only the member `node_id`.
+    /// Returns a pool whose seed is the node `a1`, and whose member list has only the member
+    /// `node_id`.
     fn pool_of_one(node_id: &str) -> MemberPool {
         let pool = MemberPool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
         pool.connection("seed:1").expect("valid").assume_cluster("ours");
@@ -453,7 +505,8 @@ mod tests {
 
     #[tokio::test]
     async fn another_cluster_is_admitted_only_if_it_has_all_seeds_and_the_old_one_is_gone() {
-        let pool = MemberPool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
+        let pool =
+            MemberPool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
         learn(&pool, &[server("a:1", true, true), server("c:1", false, true)]);
         for (answers, is_admitted) in [
             (&[("b:1", "new")][..], false),
@@ -461,7 +514,9 @@ mod tests {
             (&[("a:1", "new"), ("b:1", "new"), ("c:1", "ours")], false),
             (&[("a:1", "new"), ("b:1", "new")], true),
         ] {
-            pool.end_cluster_poll(&answers.iter().map(|&(addr, id)| identity_at(addr, id, &[])).collect());
+            pool.end_cluster_poll(
+                &answers.iter().map(|&(addr, id)| identity_at(addr, id, &[])).collect(),
+            );
             let connection = pool.connection("b:1").expect("valid");
             connection.assume_cluster("new");
             assert_eq!(pool.admit("b:1", &connection), is_admitted, "{answers:?}");
@@ -470,7 +525,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_recovered_cluster_is_admitted_at_one_seed_once_the_old_one_is_gone() {
-        let pool = MemberPool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
+        let pool =
+            MemberPool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
         learn(&pool, &[server("a:1", true, true), server("c:1", false, true)]);
         let recovered = || identity_at("b:1", "new", &["ours", "interim"]);
         for (answers, cluster) in [

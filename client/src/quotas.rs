@@ -1,18 +1,20 @@
-//! Calls that show and limit what each team uses: the quotas of prefixes, and the user of each lease. etcd has neither.
+//! Calls that show and limit what each team uses: the quotas of prefixes, and the user of each
+//! lease. etcd has neither.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use crate::client::Client;
-use crate::failure::{Error, CallKind};
+use crate::failure::{CallKind, Error};
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{
     BrowseQuota, DeleteQuotaRequest, LeasesRequest, LeasesResponse, QuotasRequest, SetQuotaRequest,
 };
 
 impl Client {
-    /// Returns the quotas that cover any key with `prefix`, sorted by their prefixes. A user gets only the quotas all of whose keys it may read.
+    /// Returns the quotas that cover any key with `prefix`, sorted by their prefixes. A user gets
+    /// only the quotas all of whose keys it may read.
     ///
     /// # Errors
     /// When no member responded in time.
@@ -20,12 +22,16 @@ impl Client {
         let request = QuotasRequest { prefix: Bytes::copy_from_slice(prefix.as_ref()) };
         self.call(CallKind::Read, |attempt| {
             let request = attempt.request(request.clone());
-            async move { Ok(AdminClient::new(attempt.channel).quotas(request).await?.into_inner().quotas) }
+            async move {
+                Ok(AdminClient::new(attempt.channel).quotas(request).await?.into_inner().quotas)
+            }
         })
         .await
     }
 
-    /// Sets or changes the quota on the total size of the keys with `prefix`. Each key counts with its own length, its value and 128 bytes of overhead. Returns the current size of those keys, which may already exceed the quota.
+    /// Sets or changes the quota on the total size of the keys with `prefix`. Each key counts with
+    /// its own length, its value and 128 bytes of overhead. Returns the current size of those keys,
+    /// which may already exceed the quota.
     ///
     /// # Errors
     /// When the user lacks the role root.
@@ -39,7 +45,11 @@ impl Client {
         self.call(CallKind::IdempotentWrite, |attempt| {
             let request = attempt.request(request.clone());
             async move {
-                Ok(AdminClient::new(attempt.channel).set_quota(request).await?.into_inner().size_bytes)
+                Ok(AdminClient::new(attempt.channel)
+                    .set_quota(request)
+                    .await?
+                    .into_inner()
+                    .size_bytes)
             }
         })
         .await
@@ -54,13 +64,18 @@ impl Client {
         self.call(CallKind::Write, |attempt| {
             let request = attempt.request(request.clone());
             async move {
-                Ok(AdminClient::new(attempt.channel).delete_quota(request).await?.into_inner().deleted)
+                Ok(AdminClient::new(attempt.channel)
+                    .delete_quota(request)
+                    .await?
+                    .into_inner()
+                    .deleted)
             }
         })
         .await
     }
 
-    /// Returns the user who created a lease, if access control was on at that time. Only a caller with the role `root` gets the name.
+    /// Returns the user who created a lease, if access control was on at that time. Only a caller
+    /// with the role `root` gets the name.
     ///
     /// # Errors
     /// When no member responded in time, or the user may not read all keys.

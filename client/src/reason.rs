@@ -1,6 +1,9 @@
-//! Recognizes the server errors that the client has to act on. No other module compares a server's error text.
+//! Recognizes the server errors that the client has to act on. No other module compares a server's
+//! error text.
 //!
-//! If a status has a reason code (`ErrorInfo.reason`), the code decides. etcd sends no such code, and neither does a cancelled watch. In those cases the whole text must equal an entry of [`REASONS`], so that a key or a user name within a message cannot cause a false match.
+//! If a status has a reason code (`ErrorInfo.reason`), the code decides. etcd sends no such code,
+//! and neither does a cancelled watch. In those cases the whole text must equal an entry of
+//! [`REASONS`], so that a key or a user name within a message cannot cause a false match.
 
 use tonic::{Code, Status};
 
@@ -23,7 +26,9 @@ pub(crate) enum ErrorReason {
     UserEmpty,
 }
 
-/// Each reason with its code and its error texts. Most of the texts are etcd's, so they never change. Older releases of etcd send the texts that begin with `auth:`, with the gRPC code `UNKNOWN`.
+/// Each reason with its code and its error texts. Most of the texts are etcd's, so they never
+/// change. Older releases of etcd send the texts that begin with `auth:`, with the gRPC code
+/// `UNKNOWN`.
 #[rustfmt::skip]
 const REASONS: &[(ErrorReason, &str, &[&str])] = &[
     (ErrorReason::AuthFailed,       "AUTH_FAILED",        &[
@@ -49,7 +54,8 @@ const REASONS: &[(ErrorReason, &str, &[&str])] = &[
 impl ErrorReason {
     /// Returns the reason with this code or, if `code` is empty, with this text.
     pub(crate) fn find(code: &str, text: &str) -> Option<ErrorReason> {
-        // The cancel reason of a watch is a gRPC status as Go formats it: `rpc error: code = X desc = TEXT`.
+        // The cancel reason of a watch is a gRPC status as Go formats it:
+        // `rpc error: code = X desc = TEXT`.
         let go_status =
             text.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
         let text = go_status.map_or(text, |(_, text)| text);
@@ -65,15 +71,19 @@ impl ErrorReason {
         ErrorReason::find(&StatusDetails::decode(status.details()).reason, status.message())
     }
 
-    /// Returns the canonical message for an [`Error`](crate::Error) with this reason, regardless of the server's wording.
+    /// Returns the canonical message for an [`Error`](crate::Error) with this reason, regardless of
+    /// the server's wording.
     ///
-    /// `Error` has no field for the reason, because adding one would break programs that match on it. Methods such as `is_compacted` recover the reason from this message instead.
+    /// `Error` has no field for the reason, because adding one would break programs that match on
+    /// it. Methods such as `is_compacted` recover the reason from this message instead.
     pub(crate) fn to_message(self, addr: &str) -> Option<String> {
         let (.., texts) = REASONS.iter().find(|(reason, ..)| *reason == self)?;
         Some(format!("{addr}: {}", texts.first()?))
     }
 
-    /// Recovers the reason from a message of [`ErrorReason::to_message`], which has the form `ADDR: TEXT`. Also accepts a bare `TEXT`, as from a cancelled watch, and `ADDR: TEXT: DETAIL` if the text has no colon.
+    /// Recovers the reason from a message of [`ErrorReason::to_message`], which has the form
+    /// `ADDR: TEXT`. Also accepts a bare `TEXT`, as from a cancelled watch, and
+    /// `ADDR: TEXT: DETAIL` if the text has no colon.
     pub(crate) fn from_message(message: &str) -> Option<ErrorReason> {
         let text = message.split_once(": ").map(|(_, text)| text);
         let before_detail = text.and_then(|text| Some(text.split_once(": ")?.0));
@@ -83,7 +93,9 @@ impl ErrorReason {
             .find_map(|candidate| ErrorReason::find("", candidate))
     }
 
-    /// Returns the gRPC code that the client uses for this reason in place of the server's code, if that is unreliable. The server's code differs between releases of etcd, and `etcd grpc-proxy` replaces every code by `UNKNOWN`.
+    /// Returns the gRPC code that the client uses for this reason in place of the server's code, if
+    /// that is unreliable. The server's code differs between releases of etcd, and
+    /// `etcd grpc-proxy` replaces every code by `UNKNOWN`.
     pub(crate) fn code(self) -> Option<Code> {
         match self {
             _ if self.is_unauthenticated() => Some(Code::Unauthenticated),
@@ -94,7 +106,8 @@ impl ErrorReason {
         }
     }
 
-    /// Returns whether the server has rejected the caller's identity. Servers send most of these errors as `INVALID_ARGUMENT`, not as `UNAUTHENTICATED`.
+    /// Returns whether the server has rejected the caller's identity. Servers send most of these
+    /// errors as `INVALID_ARGUMENT`, not as `UNAUTHENTICATED`.
     pub(crate) fn is_unauthenticated(self) -> bool {
         use ErrorReason::{AuthFailed, InvalidAuthToken, OldAuthRevision, UserEmpty};
         matches!(self, AuthFailed | InvalidAuthToken | OldAuthRevision | UserEmpty)
@@ -112,7 +125,7 @@ impl StatusResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failure::{Error, AttemptFailure, CallKind};
+    use crate::failure::{AttemptFailure, CallKind, Error};
     use crate::fake::detailed;
 
     fn error(status: &Status) -> Error {
@@ -148,7 +161,10 @@ mod tests {
         for (reason, _, texts) in REASONS {
             for text in *texts {
                 let go_status = format!("rpc error: code = Unknown desc = {text}");
-                assert_eq!([*text, &go_status].map(|it| ErrorReason::find("", it)), [Some(*reason); 2]);
+                assert_eq!(
+                    [*text, &go_status].map(|it| ErrorReason::find("", it)),
+                    [Some(*reason); 2]
+                );
                 assert_eq!(ErrorReason::find("REFUSED", text), None);
                 for before in ["no member ", "member: ", "member desc = "] {
                     let quoted = format!("{before}{text}");

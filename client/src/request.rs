@@ -14,12 +14,14 @@ pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 /// The gRPC metadata key for a user's auth token, as in etcd.
 const TOKEN_KEY: &str = "token";
 
-/// The parameters of one attempt of a call: the member, its connection, the deadline and the auth token.
+/// The parameters of one attempt of a call: the member, its connection, the deadline and the auth
+/// token.
 #[derive(Clone)]
 pub(crate) struct CallAttempt {
     pub(crate) addr: String,
     pub(crate) channel: MonitoredChannel,
-    /// The member's cluster id. `None` if it is not known yet, and empty if the server does not report one, as with etcd.
+    /// The member's cluster id. `None` if it is not known yet, and empty if the server does not
+    /// report one, as with etcd.
     pub(crate) cluster: Option<String>,
     pub(crate) deadline: Instant,
     pub(crate) token: Option<AsciiMetadataValue>,
@@ -38,7 +40,8 @@ impl CallAttempt {
         request
     }
 
-    /// Returns a request without a `grpc-timeout`. Streams need that, because the timeout would limit their whole lifetime.
+    /// Returns a request without a `grpc-timeout`. Streams need that, because the timeout would
+    /// limit their whole lifetime.
     pub(crate) fn stream_request<M>(&self, message: M) -> Request<M> {
         with_token(message, self.token.clone())
     }
@@ -53,7 +56,8 @@ pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Re
     request
 }
 
-/// Returns a client of `api.KV`. It raises gRPC's default limit on responses, which a value that was written through etcd's API may exceed.
+/// Returns a client of `api.KV`. It raises gRPC's default limit on responses, which a value that
+/// was written through etcd's API may exceed.
 pub(crate) fn native_kv_client(channel: MonitoredChannel) -> ApiClient<MonitoredChannel> {
     ApiClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

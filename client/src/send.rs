@@ -1,6 +1,9 @@
-//! Sends the calls that read or write keys. The first attempt goes through a pipeline (a shared gRPC stream) if one has capacity.
+//! Sends the calls that read or write keys. The first attempt goes through a pipeline (a shared
+//! gRPC stream) if one has capacity.
 //!
-//! All other attempts are unary calls, so that a proxy can choose a member for each. Connecting and logging in also happen only on the unary path. That keeps the pipelined path cheap: one clock reading, one lock of the pool, and a small future.
+//! All other attempts are unary calls, so that a proxy can choose a member for each. Connecting and
+//! logging in also happen only on the unary path. That keeps the pipelined path cheap: one clock
+//! reading, one lock of the pool, and a small future.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -8,30 +11,35 @@ use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
+use crate::attempts::FirstAttempt;
 use crate::client::Client;
-use crate::failure::{Error, AttemptFailure, CallKind};
+use crate::failure::{AttemptFailure, CallKind, Error};
 use crate::pipeline::{InFlightCall, MAX_CALL_BYTES, unexpected_result};
 use crate::proto::api;
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::proto::v1::pipeline_call::Request;
 use crate::proto::v1::pipeline_result::Response;
 use crate::reason::ErrorReason;
-use crate::request::{CallAttempt, native_kv_client, etcd_kv_client};
-use crate::attempts::FirstAttempt;
+use crate::request::{CallAttempt, etcd_kv_client, native_kv_client};
 
 /// A request that has a pipelined and a unary form.
 pub(crate) trait KeyRequest: Message {
     type Response;
 
-    /// Returns whether the request may go through a pipeline. It may not if its response can be large.
+    /// Returns whether the request may go through a pipeline. It may not if its response can be
+    /// large.
     fn suits_pipeline(&self) -> bool;
     fn to_call(&self) -> Request;
     fn response(result: Response) -> Result<Self::Response, Status>;
-    fn send_unary(&self, attempt: CallAttempt) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+    fn send_unary(
+        &self,
+        attempt: CallAttempt,
+    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 }
 
 impl Client {
-    /// Makes a call as [`Client::call`] does, but sends the first attempt through a pipeline if possible.
+    /// Makes a call as [`Client::call`] does, but sends the first attempt through a pipeline if
+    /// possible.
     pub(crate) async fn send<R: KeyRequest>(
         &self,
         kind: CallKind,
@@ -39,7 +47,8 @@ impl Client {
     ) -> Result<R::Response, Error> {
         let now = Instant::now();
         let bytes = request.encoded_len();
-        let can_pipeline = self.uses_pipelining && bytes <= MAX_CALL_BYTES && request.suits_pipeline();
+        let can_pipeline =
+            self.uses_pipelining && bytes <= MAX_CALL_BYTES && request.suits_pipeline();
         let unary = |attempt: CallAttempt| {
             attempt.channel.transfer.set_request_bytes(bytes);
             request.send_unary(attempt)
@@ -61,14 +70,19 @@ impl Client {
             tried => tried.and_then(Result::err),
         };
 
-        // Continue with unary attempts. `failure` is `None` if the pipelined attempt does not count as one.
+        // Continue with unary attempts. `failure` is `None` if the pipelined attempt does not count
+        // as one.
         let first = FirstAttempt { addr: call.pipelines.addr.clone(), failure };
-        Box::pin(self.continue_call(Some(first), kind, now + self.pool.options().timeout, unary)).await
+        Box::pin(self.continue_call(Some(first), kind, now + self.pool.options().timeout, unary))
+            .await
     }
 
-    /// Makes a call of mökv's own service, `api.KV`. Returns `None` if the cluster lacks that service, as etcd and its gRPC proxy do. The call has then had no effect, and the caller falls back to etcd's API.
+    /// Makes a call of mökv's own service, `api.KV`. Returns `None` if the cluster lacks that
+    /// service, as etcd and its gRPC proxy do. The call has then had no effect, and the caller
+    /// falls back to etcd's API.
     ///
-    /// mökv serves etcd's API too, but the client prefers `api.KV`: etcd's API has other limits, and its error texts do not say how to fix the problem.
+    /// mökv serves etcd's API too, but the client prefers `api.KV`: etcd's API has other limits,
+    /// and its error texts do not say how to fix the problem.
     pub(crate) async fn send_native<R: KeyRequest>(
         &self,
         kind: CallKind,
@@ -86,7 +100,8 @@ impl Client {
         }
     }
 
-    /// Makes one attempt through a pipeline. Returns `None` if the attempt had no effect, and must be repeated as a unary call.
+    /// Makes one attempt through a pipeline. Returns `None` if the attempt had no effect, and must
+    /// be repeated as a unary call.
     async fn try_pipeline<R: KeyRequest>(
         &self,
         call: &InFlightCall,
@@ -98,7 +113,8 @@ impl Client {
         let limit = self.idle_timeout(kind);
         let addr = &call.pipelines.addr;
         let session = match &self.login {
-            // Another call may be logging in. Wait only briefly for it, so that enough time remains for the attempt.
+            // Another call may be logging in. Wait only briefly for it, so that enough time remains
+            // for the attempt.
             Some(login) => Some(timeout_at(began + limit / 8, login.current()).await.ok()??),
             None => None,
         };
@@ -106,7 +122,11 @@ impl Client {
         let token = session.as_ref().and_then(|current| current.token.as_ref());
         let deadline = began + limit;
         let ticket = call.enqueue(token, began, deadline, bytes, || request.to_call())?;
-        let failure = match call.wait_for_result(ticket, deadline).await.map(|result| result.and_then(R::response)) {
+        let failure = match call
+            .wait_for_result(ticket, deadline)
+            .await
+            .map(|result| result.and_then(R::response))
+        {
             Some(Ok(response)) => return Some(Ok(response)),
             Some(Err(status)) if is_too_large(&status) => return None,
             Some(Err(status)) => AttemptFailure::from_status(addr, &status),
@@ -142,7 +162,8 @@ macro_rules! calls {
 
             async fn send_unary(&self, attempt: CallAttempt) -> Result<$response, Status> {
                 let request = attempt.request(self.clone());
-                // Boxes this large future, which every layer of the retry code would otherwise copy.
+                // Boxes this large future, which every layer of the retry code would otherwise
+                // copy.
                 Ok(Box::pin($client(attempt.channel).$name(request)).await?.into_inner())
             }
         }
@@ -158,7 +179,8 @@ calls! {
     txn, Txn, etcd_kv_client: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
 }
 
-/// Returns whether the server has rejected a pipelined read because its response is too large. A unary call has no such limit.
+/// Returns whether the server has rejected a pipelined read because its response is too large. A
+/// unary call has no such limit.
 fn is_too_large(status: &Status) -> bool {
     ErrorReason::of(status) == Some(ErrorReason::RangeTooLarge)
 }

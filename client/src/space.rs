@@ -2,13 +2,13 @@
 
 use tonic::Code;
 
+use crate::attempts::MAX_RETRY_DELAY;
 use crate::client::Client;
-use crate::failure::{Error, CallKind};
+use crate::failure::{CallKind, Error};
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{MemberReport, OverviewRequest};
-use crate::attempts::MAX_RETRY_DELAY;
 
 /// The copies of the data that a disk must hold: the log, the last snapshot and the next one.
 const DISK_COPIES: u64 = 3;
@@ -22,7 +22,9 @@ const MAX_MEASUREMENT_RETRIES: usize = 20;
 pub struct Space {
     /// The size that counts towards the quota.
     pub used_bytes: u64,
-    /// The bytes that can still be written: the unused part of the quota or, on mökv, the data that fits into the free memory and disk of every member, if that is less. `None` for an etcd before 3.6, which does not report its quota.
+    /// The bytes that can still be written: the unused part of the quota or, on mökv, the data that
+    /// fits into the free memory and disk of every member, if that is less. `None` for an etcd
+    /// before 3.6, which does not report its quota.
     pub free_bytes: Option<u64>,
 }
 
@@ -41,7 +43,8 @@ impl Client {
         Ok(self.reported_space().await?.0)
     }
 
-    /// Returns the number of leases, from the local state of one member. Unlike [`Client::leases`], it is open to every user, and its cost does not grow with the number of leases.
+    /// Returns the number of leases, from the local state of one member. Unlike [`Client::leases`],
+    /// it is open to every user, and its cost does not grow with the number of leases.
     ///
     /// # Errors
     /// When no member responded in time, or the cluster runs etcd.
@@ -72,7 +75,8 @@ impl Client {
                 overview => overview?.into_inner().members,
             };
             let reports = members.iter().filter_map(|member| member.report.as_ref());
-            let is_measured = reports.clone().all(|report| report.data_bytes > 0 || report.disk_bytes > 0);
+            let is_measured =
+                reports.clone().all(|report| report.data_bytes > 0 || report.disk_bytes > 0);
             let free = reports.map(free_bytes);
             Ok((Space { used_bytes, free_bytes: free.chain(unused_quota).min() }, is_measured))
         })

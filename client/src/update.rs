@@ -19,10 +19,12 @@ const BACKOFF_FACTOR: u32 = 4;
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 impl Client {
-    /// Atomically replaces the value of a key by the result of `change`. `None` means that the key does not exist: in the argument of `change`, in its result, and in the result of this call. The key keeps its lease. An unchanged value is not written.
+    /// Atomically replaces the value of a key by the result of `change`. `None` means that the key
+    /// does not exist: in the argument of `change`, in its result, and in the result of this call.
+    /// The key keeps its lease. An unchanged value is not written.
     ///
-    /// If another client writes the key meanwhile, `change` runs again with the new value. After repeated
-    /// conflicts, the call backs off for a random and growing time.
+    /// If another client writes the key meanwhile, `change` runs again with the new value. After
+    /// repeated conflicts, the call backs off for a random and growing time.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -32,8 +34,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::DeadlineExceeded`] when every attempt within [`Options::timeout`](crate::Options::timeout) met
-    /// a conflict; [`Error::OutcomeUnknown`] when the last result may have been written.
+    /// [`Error::DeadlineExceeded`] when every attempt within
+    /// [`Options::timeout`](crate::Options::timeout) met a conflict; [`Error::OutcomeUnknown`] when
+    /// the last result may have been written.
     pub async fn update<V: Into<Bytes>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -86,7 +89,8 @@ impl Client {
             }
 
             conflicts += 1;
-            // Every second retry is immediate, with the value from the failed transaction. If all retries backed off, a client that updates without pauses would always win.
+            // Every second retry is immediate, with the value from the failed transaction. If all
+            // retries backed off, a client that updates without pauses would always win.
             old = if conflicts % 2 == 1 {
                 response.pairs().next().cloned()
             } else {
@@ -111,7 +115,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_update_that_keeps_losing_backs_off() {
-        // The fake server's empty response has `succeeded: false`, which the client treats as a conflict.
+        // The fake server's empty response has `succeeded: false`, which the client treats as a
+        // conflict.
         let addr = fake::serve(|call| async move {
             match call.uri().path().starts_with("/etcdserverpb.KV/") {
                 true => fake::unary(call, |()| ()).await,

@@ -1,4 +1,5 @@
-//! Fuzzes the archive reader. The input becomes the objects of an archive, which the target lists, searches for restore points, reads, merges and prunes.
+//! Fuzzes the archive reader. The input becomes the objects of an archive, which the target lists,
+//! searches for restore points, reads, merges and prunes.
 
 #![no_main]
 
@@ -13,14 +14,16 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use memory::{Memory, segment_of};
 use mokv::backup::archive::{
-    ArchiveBucket, TimelineCatalog, ArchivedRevision, SegmentContent, EncodedEvents, ArchiveSegmentHeader, KeyValue, RestorePoint, PruneOptions, ArchivePosition, RevisionProbe,
-    PruneInitiator, ArchiveSegment, ArchiveTimeline, merge, prune,
+    ArchiveBucket, ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, ArchiveTimeline,
+    ArchivedRevision, EncodedEvents, KeyValue, PruneInitiator, PruneOptions, RestorePoint,
+    RevisionProbe, SegmentContent, TimelineCatalog, merge, prune,
 };
 
 #[derive(Arbitrary, Debug)]
 enum Step<'a> {
     Base([u8; 5], &'a [u8]),
-    /// A log segment with one revision, or an empty one that reaches to `end`. It need not be consistent with the other objects.
+    /// A log segment with one revision, or an empty one that reaches to `end`. It need not be
+    /// consistent with the other objects.
     ArchiveSegment {
         start: (u8, u8),
         end: Option<(u8, u8)>,
@@ -42,7 +45,8 @@ impl Step<'_> {
                 bytes,
             ),
             Step::Segment { start, end, since, epoch, second, is_old } => {
-                let position = |it: (u8, u8)| ArchivePosition { revision: it.0.into(), idle: it.1.into() };
+                let position =
+                    |it: (u8, u8)| ArchivePosition { revision: it.0.into(), idle: it.1.into() };
                 let event = KeyValue {
                     key: "k".into(),
                     mod_revision: start.0.max(1).into(),
@@ -89,9 +93,14 @@ fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
         }
     }
     let number = u64::from(number);
-    for at in
-        [None, Some(if is_time { RestorePoint::Time(number * 1000) } else { RestorePoint::Revision(number) })]
-    {
+    for at in [
+        None,
+        Some(if is_time {
+            RestorePoint::Time(number * 1000)
+        } else {
+            RestorePoint::Revision(number)
+        }),
+    ] {
         let Ok(catalog) = TimelineCatalog::read(&timeline, at) else { return };
         catalog.log(catalog.revisions().0, catalog.revisions().1).for_each(drop);
         let Ok(point) = catalog.locate(at) else { continue };
@@ -107,6 +116,10 @@ fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
     }
     let _ = prune(
         &bucket,
-        PruneOptions { by: PruneInitiator::Operator(None), retention_ms: Some(number), is_dry_run: false },
+        PruneOptions {
+            by: PruneInitiator::Operator(None),
+            retention_ms: Some(number),
+            is_dry_run: false,
+        },
     );
 });

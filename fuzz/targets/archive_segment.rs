@@ -1,10 +1,13 @@
-//! Fuzzes the decoding of an archive's log. The input is read as a watch response, as a log object, and as the compressed content of such an object.
+//! Fuzzes the decoding of an archive's log. The input is read as a watch response, as a log object,
+//! and as the compressed content of such an object.
 
 #![no_main]
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use mokv::backup::archive::{ArchivedRevision, SegmentContent, EncodedEvents, ArchiveSegmentHeader, ArchiveSegment};
+use mokv::backup::archive::{
+    ArchiveSegment, ArchiveSegmentHeader, ArchivedRevision, EncodedEvents, SegmentContent,
+};
 
 /// Checks that each revision that the archiver accepts can be read back.
 fn response(mut rest: EncodedEvents) {
@@ -30,7 +33,8 @@ fn object(mut rest: Bytes) {
 fuzz_target!(|bytes: &[u8]| {
     response(EncodedEvents(Bytes::copy_from_slice(bytes)));
     // The fuzz targets replace CRC-32 by a constant, so this checksum is valid for any content.
-    let empty = ArchiveSegment::new(ArchiveSegmentHeader::default(), &SegmentContent::default()).encode();
+    let empty =
+        ArchiveSegment::new(ArchiveSegmentHeader::default(), &SegmentContent::default()).encode();
     let crc = &empty[12..16];
     object([&empty[..16], bytes].concat().into());
 

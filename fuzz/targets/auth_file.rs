@@ -1,4 +1,5 @@
-//! Parses the input as the file of `mokv auth apply`, including the lookup of the line number for an error.
+//! Parses the input as the file of `mokv auth apply`, including the lookup of the line number for
+//! an error.
 
 #![no_main]
 

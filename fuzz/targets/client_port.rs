@@ -16,7 +16,8 @@ use std::time::Duration;
 use libfuzzer_sys::fuzz_target;
 use mokv::rpc::ListenerScheme;
 use mokv::rpc::client_port::{
-    ServiceBackend, CallEnd, ClientAcceptor, CallObserver, PortConfig, OutputRouter, ListenerServices, serve,
+    CallEnd, CallObserver, ClientAcceptor, ListenerServices, OutputRouter, PortConfig,
+    ServiceBackend, serve,
 };
 use mokv::runtime::{StreamAddress, StreamListener};
 use mokv::service::{CallId, CallInput, ClientLimits, Method};
@@ -33,7 +34,8 @@ fuzz_target!(|input: &[u8]| {
 });
 
 async fn run(started: Sender<SocketAddr>) {
-    let listener = StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
+    let listener =
+        StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
     started.send(listener.addr().as_ip().expect("it is bound")).expect("the fuzzer waits");
     let limits = ClientLimits::new(MEMORY_BYTES, 1);
     let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());

@@ -1,4 +1,5 @@
-//! Recovers a data directory that the input has corrupted by overwriting bytes, truncating files and removing files.
+//! Recovers a data directory that the input has corrupted by overwriting bytes, truncating files
+//! and removing files.
 
 #![no_main]
 
@@ -9,12 +10,12 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use mokv::proto::mvccpb::KeyValue;
 use mokv::storage::{
-    CrashDisk, DiskOp, FileName, ServerIdentity, SnapshotEncoder, SnapshotSource, DurableStorage, read_snapshot,
-    salvage,
+    CrashDisk, DiskOp, DurableStorage, FileName, ServerIdentity, SnapshotEncoder, SnapshotSource,
+    read_snapshot, salvage,
 };
 use mokv::types::{
-    ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, StoreFormat, HardState,
-    HistoryStart, Index, NodeId, Revision, SnapshotMeta, Term,
+    ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, HardState, HistoryStart,
+    Index, NodeId, Revision, SnapshotMeta, StoreFormat, Term,
 };
 
 const SEGMENT_BYTES: u64 = 16 << 10;
@@ -50,7 +51,9 @@ fuzz_target!(|damages: Vec<Damage<'_>>| {
     if let Ok(found) = salvage(&disk, true) {
         assert!(found.entries.is_sorted_by(|a, b| a.index() < b.index()), "entries ascend");
     }
-    let Ok(Some(recovered)) = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES) else { return };
+    let Ok(Some(recovered)) = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES) else {
+        return;
+    };
     for entry in &recovered.entries {
         assert!(entry.commands().count() <= entry.len_bytes(), "a command has a length");
     }
@@ -58,7 +61,8 @@ fuzz_target!(|damages: Vec<Damage<'_>>| {
         let _ = read_snapshot(&disk, FileName::Snapshot(meta.index), drop);
     }
     execute(&mut disk, recovered.repairs);
-    let again = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES).expect("the repaired directory is sound");
+    let again = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES)
+        .expect("the repaired directory is sound");
     assert_eq!(again.expect("it has an identity").entries, recovered.entries);
 });
 
@@ -66,8 +70,10 @@ fuzz_target!(|damages: Vec<Damage<'_>>| {
 fn sound_directory() -> CrashDisk {
     static SOUND: LazyLock<CrashDisk> = LazyLock::new(|| {
         let mut disk = CrashDisk::default();
-        let (mut storage, ops) =
-            DurableStorage::create(ServerIdentity { node: NodeId(1), cluster: None }, SEGMENT_BYTES);
+        let (mut storage, ops) = DurableStorage::create(
+            ServerIdentity { node: NodeId(1), cluster: None },
+            SEGMENT_BYTES,
+        );
         execute(&mut disk, ops);
         execute(&mut disk, storage.join_cluster(CLUSTER));
         let hard_state = HardState { term: Term(1), vote: Some(NodeId(1)) };

@@ -1,4 +1,5 @@
-//! Parses the input as etcd's configuration: a line of arguments, a line of environment variables, and a config file.
+//! Parses the input as etcd's configuration: a line of arguments, a line of environment variables,
+//! and a config file.
 
 #![no_main]
 

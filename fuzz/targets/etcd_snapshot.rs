@@ -1,4 +1,5 @@
-//! Overwrites parts of a real etcd snapshot with the input, truncates it, and imports it into a store. Also reads each part of the input as an etcd WAL file.
+//! Overwrites parts of a real etcd snapshot with the input, truncates it, and imports it into a
+//! store. Also reads each part of the input as an etcd WAL file.
 
 #![no_main]
 
@@ -7,7 +8,7 @@ use std::sync::LazyLock;
 
 use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
-use mokv::backup::{VerifiedBackup, EtcdLog, Kind, BackupLabel, StoredCluster, Target, load};
+use mokv::backup::{BackupLabel, EtcdLog, Kind, StoredCluster, Target, VerifiedBackup, load};
 
 /// The snapshot without its trailing SHA-256, whose verification would only slow the fuzzer down.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -30,7 +31,9 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     file.truncate(file.len().saturating_sub(snapshot_start_bytes.into()));
     _ = StoredCluster::read(Cursor::new(&file));
     _ = BackupLabel::read(Cursor::new(&file)).and_then(|it| it.is_continued_by(Cursor::new(&file)));
-    let Ok(backup) = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else { return };
+    let Ok(backup) = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else {
+        return;
+    };
     let Some(keys) = backup.summary.etcd.as_ref().map(|it| it.keys) else { return };
     // Choose a memory limit that leaves space for only some of the history.
     let memory_bytes = (24 << 10) + usize::from(snapshot_start_bytes);

@@ -1,4 +1,5 @@
-//! Passes the input to a gossip member as packets and push-pull messages. After each one, advances the time and drains the member's outgoing messages.
+//! Passes the input to a gossip member as packets and push-pull messages. After each one, advances
+//! the time and drains the member's outgoing messages.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Parses the input as `mokv import` does, and checks that the key-value pairs do not depend on how the input is split into reads.
+//! Parses the input as `mokv import` does, and checks that the key-value pairs do not depend on how
+//! the input is split into reads.
 
 #![no_main]
 

@@ -1,10 +1,11 @@
-//! Parses the path, the query and the headers of `/kv/KEY`, and checks the request that they become.
+//! Parses the path, the query and the headers of `/kv/KEY`, and checks the request that they
+//! become.
 
 #![no_main]
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use mokv::service::{KeyCall, KeyVerb, BasicLogin, TxnLimits};
+use mokv::service::{BasicLogin, KeyCall, KeyVerb, TxnLimits};
 
 type Header<'a> = Option<&'a [u8]>;
 

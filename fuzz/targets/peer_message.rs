@@ -1,4 +1,5 @@
-//! Decodes the input as a peer message, including the commands and entries that a replica would decode from it.
+//! Decodes the input as a peer message, including the commands and entries that a replica would
+//! decode from it.
 
 #![no_main]
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use mokv::rpc::ListenerScheme;
 use mokv::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use mokv::types::{ClusterId, ForeignDial, StoreFormat, NodeId, PredecessorLog};
+use mokv::types::{ClusterId, ForeignDial, NodeId, PredecessorLog, StoreFormat};
 
 fuzz_target!(|input: &[u8]| {
     static ADDR: LazyLock<SocketAddr> = LazyLock::new(|| port::start(run));
@@ -33,7 +33,8 @@ async fn run(started: Sender<SocketAddr>) {
     std::future::pending::<()>().await;
 }
 
-/// Ignores the transport's events. For dials to an even node id, claims to have replaced the foreign cluster, so that the fencing code runs too.
+/// Ignores the transport's events. For dials to an even node id, claims to have replaced the
+/// foreign cluster, so that the fencing code runs too.
 struct Ignored;
 
 impl PeerEvents for Ignored {

@@ -1,4 +1,5 @@
-//! Decodes the input as a pipeline message with the server's own parser, and compares the calls with those that prost decodes.
+//! Decodes the input as a pipeline message with the server's own parser, and compares the calls
+//! with those that prost decodes.
 
 #![no_main]
 
@@ -24,10 +25,12 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(whole) = PipelineRequest::decode(bytes) else { return };
     let expected =
         Vec::from_iter(whole.calls.iter().map(|it| (it.id, it.timeout_ms, it.request.is_some())));
-    // Compare only ids and timeouts: if a call has several requests, prost merges them, while the server rejects them.
+    // Compare only ids and timeouts: if a call has several requests, prost merges them, while the
+    // server rejects them.
     let found = found.expect("prost divides it").into_iter().map(|it| (it.0, it.1));
     assert!(found.eq(expected.iter().map(|it| (it.0, it.1))));
-    // Check the round trip only for short messages, because a longer one may exceed the limit on operations.
+    // Check the round trip only for short messages, because a longer one may exceed the limit on
+    // operations.
     if bytes.len() < 256 {
         assert_eq!(calls(whole.encode_to_vec().into()), Some(expected));
     }

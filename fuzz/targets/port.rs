@@ -7,16 +7,20 @@ use std::time::Duration;
 
 use mokv::runtime::{self, IoBackend};
 
-/// Runs `server` on its own executor, and returns the address that `server` sends through the channel.
+/// Runs `server` on its own executor, and returns the address that `server` sends through the
+/// channel.
 pub fn start<F: Future<Output = ()> + 'static>(
     server: impl FnOnce(Sender<SocketAddr>) -> F + Send + 'static,
 ) -> SocketAddr {
     let (started, addr) = mpsc::channel();
-    std::thread::spawn(move || runtime::block_on(IoBackend::Auto, server(started)).expect("an executor"));
+    std::thread::spawn(move || {
+        runtime::block_on(IoBackend::Auto, server(started)).expect("an executor")
+    });
     addr.recv().expect("the server starts")
 }
 
-/// Sends `input` on a new connection and shuts down the write side. Checks that the server then closes the connection.
+/// Sends `input` on a new connection and shuts down the write side. Checks that the server then
+/// closes the connection.
 pub fn send(addr: SocketAddr, input: &[u8]) {
     let mut connection = TcpStream::connect(addr).expect("the server accepts");
     connection.set_read_timeout(Some(Duration::from_mins(1))).expect("a valid timeout");

@@ -1,4 +1,5 @@
-//! Parses the input as the text of `mokv txn`, and checks that single-quoting it gives the same value as escaping it in double quotes.
+//! Parses the input as the text of `mokv txn`, and checks that single-quoting it gives the same
+//! value as escaping it in double quotes.
 
 #![no_main]
 

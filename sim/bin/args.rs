@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::thread;
 
 use clap::Parser;
-use mokv_sim::plan::{FaultKind, BootstrapMode, MAX_USERS, RunPlan, OperatorProcedure, RequestKind};
+use mokv_sim::plan::{
+    BootstrapMode, FaultKind, MAX_USERS, OperatorProcedure, RequestKind, RunPlan,
+};
 use mokv_sim::speeds::MachineSpeeds;
 
 const DEFAULT_MINUTES: f64 = 10.0;
@@ -200,7 +202,8 @@ impl PlanOverrides {
     }
 }
 
-/// Returns the command line options that reproduce `plan`: its seed, and an override for each value that differs from the value that the seed draws.
+/// Returns the command line options that reproduce `plan`: its seed, and an override for each value
+/// that differs from the value that the seed draws.
 pub(crate) fn options_for(plan: &RunPlan) -> String {
     let drawn = RunPlan::draw(plan.seed, duration_ms(DEFAULT_MINUTES));
     let mut options = format!("--seed {}", plan.seed);
@@ -241,7 +244,11 @@ pub(crate) fn options_for(plan: &RunPlan) -> String {
     add_number("work-us", drawn.work_us, plan.work_us);
 
     add_if_differs("speeds", drawn.speeds.to_string(), plan.speeds.to_string());
-    add_if_differs("founding", format!("{:?}", drawn.bootstrap_mode), format!("{:?}", plan.bootstrap_mode));
+    add_if_differs(
+        "founding",
+        format!("{:?}", drawn.bootstrap_mode),
+        format!("{:?}", plan.bootstrap_mode),
+    );
     add_if_differs("latency-us", range(drawn.latency_us), range(plan.latency_us));
     add_if_differs("minutes", format_minutes(drawn.duration_ms), format_minutes(plan.duration_ms));
     add_if_differs("requests", join_names(&drawn.requests), join_names(&plan.requests));
@@ -336,8 +343,14 @@ mod tests {
         };
         let none = RunPlan { faults: BTreeSet::new(), ..shrunk.clone() };
         // These fields have no command line option, so they always come from the seed.
-        let RunPlan { seed, check_interval_ms, finalize_after_ms: finish_after_ms, .. } = RunPlan::draw(78, 600_000);
-        let other_seed = RunPlan { seed, check_interval_ms, finalize_after_ms: finish_after_ms, ..shrunk.clone() };
+        let RunPlan { seed, check_interval_ms, finalize_after_ms: finish_after_ms, .. } =
+            RunPlan::draw(78, 600_000);
+        let other_seed = RunPlan {
+            seed,
+            check_interval_ms,
+            finalize_after_ms: finish_after_ms,
+            ..shrunk.clone()
+        };
         for plan in [shrunk, none, other_seed] {
             let options = options_for(&plan);
             assert_eq!(parsed(&options).plan(plan.seed), plan, "{options}");

@@ -7,7 +7,8 @@
 //!   sim --first-failure P       until one fails   sweep.rs, for `make mutations`
 //! ```
 //!
-//! Each run has one thread and one seed, and shares no state with other runs. This program only adds threads, counting and printing. The simulator itself is the library `mokv_sim`.
+//! Each run has one thread and one seed, and shares no state with other runs. This program only
+//! adds threads, counting and printing. The simulator itself is the library `mokv_sim`.
 
 #![allow(clippy::print_stdout, reason = "printing is what this program does")]
 
@@ -48,7 +49,9 @@ fn run(args: &SimArgs) -> io::Result<bool> {
     }
 }
 
-/// Suppresses the panic messages of worker threads, because the simulator catches each panic and reports it as a violation. A build that aborts on panic (the `release` profile) cannot catch panics, so it keeps the messages.
+/// Suppresses the panic messages of worker threads, because the simulator catches each panic and
+/// reports it as a violation. A build that aborts on panic (the `release` profile) cannot catch
+/// panics, so it keeps the messages.
 fn silence_worker_panics() {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

@@ -1,4 +1,5 @@
-//! Shows the progress of a run of many seeds on stderr: as a bar on a terminal, and otherwise as one line every 15 seconds.
+//! Shows the progress of a run of many seeds on stderr: as a bar on a terminal, and otherwise as
+//! one line every 15 seconds.
 
 use std::time::{Duration, Instant};
 

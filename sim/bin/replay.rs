@@ -9,7 +9,7 @@ use mokv_sim::run;
 use mokv_sim::trace::RunTrace;
 
 use crate::args::SimArgs;
-use crate::report::{git_commit, named_counters, format_simulated};
+use crate::report::{format_simulated, git_commit, named_counters};
 
 /// Replays `seed`. Returns whether no violation was found.
 pub(crate) fn replay(args: &SimArgs, seed: u64) -> io::Result<bool> {

@@ -1,4 +1,5 @@
-//! Prints the results of `sim`: a table of totals over all seeds, and a report for each failed seed.
+//! Prints the results of `sim`: a table of totals over all seeds, and a report for each failed
+//! seed.
 
 use std::process::Command;
 use std::time::Duration;
@@ -6,12 +7,13 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, Table, presets};
 use indicatif::HumanCount;
 use mokv_sim::plan::FaultKind;
-use mokv_sim::{RunOutcome, Seen, RunCounters};
+use mokv_sim::{RunCounters, RunOutcome, Seen};
 
 use crate::args::options_for;
 use crate::sweep::{FailureAnalysis, SweepTotals};
 
-/// The number of trace lines in the report of a failed seed. A replay with `--seed` prints the whole trace.
+/// The number of trace lines in the report of a failed seed. A replay with `--seed` prints the
+/// whole trace.
 const LAST_LINES: usize = 40;
 const REPLAY_COMMAND: &str = "make binaries && target/checked/sim";
 
@@ -29,7 +31,9 @@ pub(crate) fn print_failure(outcome: &RunOutcome) {
 }
 
 /// Prints the last events of a failed seed, and the smallest plan that fails in the same way.
-pub(crate) fn print_analysis(FailureAnalysis { last_lines, is_repeatable, shrunk }: &FailureAnalysis) {
+pub(crate) fn print_analysis(
+    FailureAnalysis { last_lines, is_repeatable, shrunk }: &FailureAnalysis,
+) {
     println!("\n=== last events of seed {}", shrunk.plan.seed);
     for line in &last_lines[last_lines.len().saturating_sub(LAST_LINES)..] {
         println!("  {line}");

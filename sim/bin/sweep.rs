@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use mokv_sim::plan::{FaultKind, RunPlan};
 use mokv_sim::shrink::{ShrunkPlan, shrink};
 use mokv_sim::trace::RunTrace;
-use mokv_sim::{RunOutcome, RunCounters, run_until_violated, run};
+use mokv_sim::{RunCounters, RunOutcome, run, run_until_violated};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 
@@ -25,10 +25,12 @@ use crate::report;
 
 /// The name of every thread that runs seeds.
 pub(crate) const WORKER_THREAD_NAME: &str = "worker";
-/// The capacity of the channel from the workers to the main thread, which counts and prints their results.
+/// The capacity of the channel from the workers to the main thread, which counts and prints their
+/// results.
 const CHANNEL_CAPACITY: usize = 64;
 
-/// A message from a worker to the main thread. A worker reports a failed run at once and sends the analysis separately, because shrinking can take minutes.
+/// A message from a worker to the main thread. A worker reports a failed run at once and sends the
+/// analysis separately, because shrinking can take minutes.
 enum WorkerMessage {
     Run(Box<CompletedRun>),
     Analysis(Box<FailureAnalysis>),
@@ -44,7 +46,8 @@ pub(crate) struct CompletedRun {
 /// The result of running a failed seed again with a trace, and of shrinking its plan.
 pub(crate) struct FailureAnalysis {
     pub(crate) last_lines: Vec<String>,
-    /// True if the second run of the seed had the same trace hash as the first. False means that the simulation is not deterministic.
+    /// True if the second run of the seed had the same trace hash as the first. False means that
+    /// the simulation is not deterministic.
     pub(crate) is_repeatable: bool,
     pub(crate) shrunk: ShrunkPlan,
 }
@@ -72,7 +75,8 @@ struct SeedSource {
     is_stopped: AtomicBool,
 }
 
-/// Runs all seeds that the command line selects, and prints the results. Returns true if no seed failed.
+/// Runs all seeds that the command line selects, and prints the results. Returns true if no seed
+/// failed.
 pub(crate) fn sweep(args: &SimArgs) -> bool {
     let started = Instant::now();
     let seeds = SeedSource::new(args, started);
@@ -99,7 +103,9 @@ pub(crate) fn sweep(args: &SimArgs) -> bool {
     totals.failures == 0
 }
 
-/// Runs seeds one after the other until one violates `property`, or until `--max-failures` seeds have violated other properties. Prints the result as a line of JSON. Returns true if no seed failed.
+/// Runs seeds one after the other until one violates `property`, or until `--max-failures` seeds
+/// have violated other properties. Prints the result as a line of JSON. Returns true if no seed
+/// failed.
 pub(crate) fn first_failure(args: &SimArgs, property: &str) -> bool {
     let mut seeds = 0;
     let mut detail = None;
@@ -119,7 +125,8 @@ pub(crate) fn first_failure(args: &SimArgs, property: &str) -> bool {
     detail.is_none() && others.is_empty()
 }
 
-/// Runs the seeds on worker threads, and passes each message of a worker to `on_message`. Returns when no seed is left.
+/// Runs the seeds on worker threads, and passes each message of a worker to `on_message`. Returns
+/// when no seed is left.
 fn run_all(args: &SimArgs, seeds: &SeedSource, on_message: impl FnMut(WorkerMessage)) {
     let (sender, results) = sync_channel(CHANNEL_CAPACITY);
     thread::scope(|scope| {
@@ -144,8 +151,13 @@ fn run_worker(args: &SimArgs, seeds: &SeedSource, results: &SyncSender<WorkerMes
 }
 
 /// Runs a plan. If it fails, runs it again with a trace, and shrinks it.
-fn run_and_analyze(plan: RunPlan, run: impl Fn(RunPlan, RunTrace) -> RunOutcome, mut send: impl FnMut(WorkerMessage)) {
-    let property = |outcome: &RunOutcome| outcome.violation.as_ref().map(|violation| violation.property);
+fn run_and_analyze(
+    plan: RunPlan,
+    run: impl Fn(RunPlan, RunTrace) -> RunOutcome,
+    mut send: impl FnMut(WorkerMessage),
+) {
+    let property =
+        |outcome: &RunOutcome| outcome.violation.as_ref().map(|violation| violation.property);
     let started = thread_cpu_time();
     let outcome = run(plan.clone(), RunTrace::silent());
     let violated = property(&outcome);
@@ -154,7 +166,8 @@ fn run_and_analyze(plan: RunPlan, run: impl Fn(RunPlan, RunTrace) -> RunOutcome,
 
     if violated.is_some() {
         let traced_run = run(plan.clone(), RunTrace::with_text(None));
-        let fails_the_same_way = |plan: &RunPlan| property(&run(plan.clone(), RunTrace::silent())) == violated;
+        let fails_the_same_way =
+            |plan: &RunPlan| property(&run(plan.clone(), RunTrace::silent())) == violated;
         send(WorkerMessage::Analysis(Box::new(FailureAnalysis {
             is_repeatable: traced_run.trace_hash == trace_hash,
             last_lines: traced_run.last_lines,
@@ -198,7 +211,8 @@ impl SeedSource {
     }
 }
 
-/// Returns the first seed of a soak: the current Unix time in ms. A seed takes longer than 1 ms to run, so a later soak starts beyond the seeds of an earlier one.
+/// Returns the first seed of a soak: the current Unix time in ms. A seed takes longer than 1 ms to
+/// run, so a later soak starts beyond the seeds of an earlier one.
 fn unused_seed() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)
@@ -217,7 +231,8 @@ impl SweepTotals {
         }
 
         let seed_hash = outcome.trace_hash ^ outcome.plan.seed.rotate_left(32);
-        self.trace_hash = self.trace_hash.wrapping_add(seed_hash.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        self.trace_hash =
+            self.trace_hash.wrapping_add(seed_hash.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     }
 
     /// Returns how much faster than real time the simulation runs on one core.
@@ -244,7 +259,10 @@ mod tests {
             runs.update(|count| count + 1);
             RunOutcome {
                 plan,
-                violation: Some(PropertyViolation { property: CheckedProperty::Liveness, detail: String::new() }),
+                violation: Some(PropertyViolation {
+                    property: CheckedProperty::Liveness,
+                    detail: String::new(),
+                }),
                 trace_hash: 0,
                 last_lines: Vec::new(),
                 counters: RunCounters::default(),

@@ -9,9 +9,14 @@
 //!   values.len() / 2    ──>   (if crate::mutated(1) { NEW } else { values.len() / 2 })
 //! ```
 //!
-//! The environment variable `MOKV_MUTATION` then activates one mutation by name. For each mutation, the simulator runs seeds from 0 upwards until one violates the property that the list names as the mutation's `catcher`. A violation of another property does not count, because that would hide a check that can never fail; where possible, the run continues after it.
+//! The environment variable `MOKV_MUTATION` then activates one mutation by name. For each mutation,
+//! the simulator runs seeds from 0 upwards until one violates the property that the list names as
+//! the mutation's `catcher`. A violation of another property does not count, because that would
+//! hide a check that can never fail; where possible, the run continues after it.
 //!
-//! Random faults rarely trigger some bugs. For these, the list names a scripted scenario, which must fail. Finally, everything also runs without any mutation, as a control: a check that rejects correct code would appear to detect every bug.
+//! Random faults rarely trigger some bugs. For these, the list names a scripted scenario, which
+//! must fail. Finally, everything also runs without any mutation, as a control: a check that
+//! rejects correct code would appear to detect every bug.
 
 #![allow(clippy::print_stdout, reason = "printing is what this program does")]
 
@@ -29,9 +34,11 @@ use std::thread;
 use clap::Parser;
 use serde::Deserialize;
 
-/// The maximum number of seeds to run with each mutation. If none of them detects it, the mutation counts as missed.
+/// The maximum number of seeds to run with each mutation. If none of them detects it, the mutation
+/// counts as missed.
 const MAX_SEEDS: u64 = 1_000;
-/// A mutation also counts as missed once this many seeds have violated only properties other than the expected one.
+/// A mutation also counts as missed once this many seeds have violated only properties other than
+/// the expected one.
 const MAX_OTHER_FAILURES: u64 = 20;
 /// The minimum number of seeds in the control run, which has no mutation.
 const MIN_CONTROL_SEEDS: u64 = 200;
@@ -89,13 +96,15 @@ struct MutationSpec {
 #[derive(Deserialize)]
 struct TextReplacement {
     file: String,
-    /// A longer text that contains `old` and occurs once in the file. Needed if `old` alone is ambiguous.
+    /// A longer text that contains `old` and occurs once in the file. Needed if `old` alone is
+    /// ambiguous.
     within: Option<String>,
     old: String,
     new: String,
 }
 
-/// The result of searching for a seed that detects one mutation, as printed by `sim --first-failure`.
+/// The result of searching for a seed that detects one mutation, as printed by
+/// `sim --first-failure`.
 #[derive(Deserialize)]
 struct DetectionResult {
     seeds: u64,
@@ -133,7 +142,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         return run(cargo("build").args(["--package=mokv", "--bin=mokv"]).args(SIMULATOR_TARGET));
     }
 
-    // `--tests` gives the dependencies the features that the scenarios need, so they are compiled only once.
+    // `--tests` gives the dependencies the features that the scenarios need, so they are compiled
+    // only once.
     run(cargo("build").args(SIMULATOR_TARGET).arg("--tests"))?;
 
     if !args.names.is_empty() {
@@ -172,7 +182,8 @@ fn copy_workspace(mutations: &[MutationSpec]) -> Result<(), Box<dyn Error>> {
     for (file, source) in mutate(mutations)? {
         fs::write(Path::new(WORKSPACE_COPY).join(file), source)?;
     }
-    let mut library = File::options().append(true).open(Path::new(WORKSPACE_COPY).join("src/lib.rs"))?;
+    let mut library =
+        File::options().append(true).open(Path::new(WORKSPACE_COPY).join("src/lib.rs"))?;
     Ok(library.write_all(selector_source(mutations).as_bytes())?)
 }
 
@@ -182,7 +193,8 @@ fn copy_workspace(mutations: &[MutationSpec]) -> Result<(), Box<dyn Error>> {
 /// When a text to replace does not occur exactly once, or overlaps with another one.
 fn mutate(mutations: &[MutationSpec]) -> io::Result<BTreeMap<&str, String>> {
     let mut files = BTreeMap::new();
-    // Maps each site (file, position, old text) to its chain of `if` branches. Several mutations may replace the same text.
+    // Maps each site (file, position, old text) to its chain of `if` branches. Several mutations
+    // may replace the same text.
     let mut sites: BTreeMap<(&str, usize, &str), String> = BTreeMap::new();
     for (number, mutation) in mutations.iter().enumerate() {
         for TextReplacement { file, within, old, new } in &mutation.change {
@@ -257,7 +269,11 @@ fn detect_all(mutations: &[MutationSpec]) -> Vec<DetectionResult> {
                     let result = detect(mutation);
                     let name = &mutation.name;
                     let catcher = mutation.catcher();
-                    println!("{name:<32} {:>4} seeds  {catcher}: {}", result.seeds, result.outcome());
+                    println!(
+                        "{name:<32} {:>4} seeds  {catcher}: {}",
+                        result.seeds,
+                        result.outcome()
+                    );
                     results.lock().expect("no thread panics").insert(number, result);
                 }
             });
@@ -318,7 +334,11 @@ fn sim_command(seeds: u64) -> Command {
 }
 
 /// Returns the text of target/mutations.md.
-fn render_report(mutations: &[MutationSpec], results: &[DetectionResult], control_seeds: u64) -> String {
+fn render_report(
+    mutations: &[MutationSpec],
+    results: &[DetectionResult],
+    control_seeds: u64,
+) -> String {
     let found = results.iter().filter(|result| result.detail.is_some()).count();
     let max_seeds = results.iter().map(|result| result.seeds).max().unwrap_or(0);
     let mut report = format!(

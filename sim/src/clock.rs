@@ -1,4 +1,5 @@
-//! The monotonic clock and the wall clock of one simulated machine. The monotonic clock may drift, and the wall clock may be offset from the simulated time.
+//! The monotonic clock and the wall clock of one simulated machine. The monotonic clock may drift,
+//! and the wall clock may be offset from the simulated time.
 
 use mokv::prng::Prng;
 
@@ -11,17 +12,21 @@ pub(super) struct SimClock {
     skew_ms: i64,
 }
 
-/// The wall-clock time at the start of a run, in Unix milliseconds. It is a realistic date (in 2027), because a restore or a forced recovery derives its new revision from the wall clock.
+/// The wall-clock time at the start of a run, in Unix milliseconds. It is a realistic date (in
+/// 2027), because a restore or a forced recovery derives its new revision from the wall clock.
 const EPOCH_MS: i64 = 1_800_000_000_000;
-/// The largest clock drift, in millionths. It is far above real drift (100 ppm, more on virtual machines), because no guarantee may depend on accurate clocks.
+/// The largest clock drift, in millionths. It is far above real drift (100 ppm, more on virtual
+/// machines), because no guarantee may depend on accurate clocks.
 const MAX_DRIFT_PPM: u64 = 250_000;
 /// The largest offset of a wall clock. Operators may set it to a wrong time.
 const MAX_SKEW_MS: u64 = 600_000;
 
-/// The largest rounding error in a sum of a few durations that were each measured in whole milliseconds.
+/// The largest rounding error in a sum of a few durations that were each measured in whole
+/// milliseconds.
 const ROUNDING_MS: u64 = 3;
 
-/// Returns the shortest simulated time, in µs, after which any machine's clock can show that `duration_ms` has passed. With `drifts`, it assumes the fastest possible clock.
+/// Returns the shortest simulated time, in µs, after which any machine's clock can show that
+/// `duration_ms` has passed. With `drifts`, it assumes the fastest possible clock.
 pub(super) fn min_sim_duration_us(duration_ms: u64, drifts: bool) -> u64 {
     let fastest = SimClock { drift_ppm: if drifts { MAX_DRIFT_PPM as i64 } else { 0 }, skew_ms: 0 };
     fastest.to_sim_time_us(duration_ms - ROUNDING_MS)

@@ -1,13 +1,16 @@
-//! A simulated member of another cluster that contacts all servers, as it would after an error in its configuration.
+//! A simulated member of another cluster that contacts all servers, as it would after an error in
+//! its configuration.
 //!
-//! It runs the real gossip protocol, and sends valid packets and push-pulls. Every message contains the id of its own cluster, so no server may add it to its members or be affected in any other way.
+//! It runs the real gossip protocol, and sends valid packets and push-pulls. Every message contains
+//! the id of its own cluster, so no server may add it to its members or be affected in any other
+//! way.
 
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 
 use super::plan::RunPlan;
-use mokv::gossip::{Config, GossipEffect, Gossip, GossipIdentity};
+use mokv::gossip::{Config, Gossip, GossipEffect, GossipIdentity};
 use mokv::prng::Prng;
 use mokv::types::{ClusterId, NodeId};
 
@@ -51,7 +54,8 @@ impl ForeignPeer {
         ([10, 9, 9, 250], 8401).into()
     }
 
-    /// Advances the foreign peer's gossip. Returns the messages to send now, and the time at which to call this again, in µs.
+    /// Advances the foreign peer's gossip. Returns the messages to send now, and the time at which
+    /// to call this again, in µs.
     pub(super) fn act(&mut self, hosts: &[String], now_us: u64) -> (Vec<ForeignPeerMessage>, u64) {
         let now_ms = now_us / 1_000;
         self.gossip.tick(now_ms);
@@ -63,8 +67,12 @@ impl ForeignPeer {
         let mut messages = Vec::new();
         while let Some(effect) = self.gossip.poll() {
             match effect {
-                GossipEffect::SendPacket { to, bytes } => messages.push(ForeignPeerMessage::Packet { to, bytes }),
-                GossipEffect::PushPull { to, bytes } => messages.push(ForeignPeerMessage::PushPull { to, bytes }),
+                GossipEffect::SendPacket { to, bytes } => {
+                    messages.push(ForeignPeerMessage::Packet { to, bytes })
+                }
+                GossipEffect::PushPull { to, bytes } => {
+                    messages.push(ForeignPeerMessage::PushPull { to, bytes })
+                }
                 GossipEffect::Changed(_) => {}
             }
         }

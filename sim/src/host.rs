@@ -1,4 +1,5 @@
-//! One simulated machine: its disk, its clocks, its address, its settings, and its process, if one runs.
+//! One simulated machine: its disk, its clocks, its address, its settings, and its process, if one
+//! runs.
 //!
 //! ```text
 //!          start           decision           repairs are durable
@@ -7,7 +8,8 @@
 //!     +─ start error +── kill, power ──+─ disk error, corruption, exit +
 //! ```
 //!
-//! A process stays in the querying state only while its start-up waits for responses from other servers (`world/start.rs`).
+//! A process stays in the querying state only while its start-up waits for responses from other
+//! servers (`world/start.rs`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -16,16 +18,21 @@ use bytes::Bytes;
 
 use super::clock::SimClock;
 use super::disk::{ExpectedRecovery, LogTip, SimDisk};
-use super::plan::{FaultKind, BootstrapMode, MIN_VOTERS, RunPlan};
+use super::plan::{BootstrapMode, FaultKind, MIN_VOTERS, RunPlan};
 use super::server::SimServer;
 use super::workload::SimRequestId;
 use mokv::prng::Prng;
 use mokv::raft;
-use mokv::replica::lifecycle::startup::{EffectiveSettings, HistoryPolicy, MemberDir, StartOptions, ReplicaStart, MemberSettings, PeerSettings, StartError, RejoinPlan, StartSequence};
-use mokv::replica::{self, ReplicaAction, DiskQueue, Replica};
+use mokv::replica::lifecycle::startup::{
+    EffectiveSettings, HistoryPolicy, MemberDir, MemberSettings, PeerSettings, RejoinPlan,
+    ReplicaStart, StartError, StartOptions, StartSequence,
+};
+use mokv::replica::{self, DiskQueue, Replica, ReplicaAction};
 use mokv::service::ClientLimits;
-use mokv::storage::{DiskReader, DiskOp, RecoveryError};
-use mokv::types::{StoreFormat, NodeId, PeerInfo, Revision, MemberEntry, SnapshotMeta, AdaptiveTiming};
+use mokv::storage::{DiskOp, DiskReader, RecoveryError};
+use mokv::types::{
+    AdaptiveTiming, MemberEntry, NodeId, PeerInfo, Revision, SnapshotMeta, StoreFormat,
+};
 
 /// The time for which a server with corrupt data waits for a leader, in ms.
 const HEAL_TIMEOUT_MS: u64 = 10_000;
@@ -38,13 +45,17 @@ pub(super) struct SimHost {
     pub(super) disk: SimDisk,
     pub(super) clock: SimClock,
     pub(super) process: ProcessState,
-    /// Identifies the current process. It grows at each start and exit, so that events for an earlier process can be dropped.
+    /// Identifies the current process. It grows at each start and exit, so that events for an
+    /// earlier process can be dropped.
     pub(super) process_id: u32,
-    /// True if the process may bootstrap a cluster, alone or with a majority, when none of its seeds belongs to a cluster.
+    /// True if the process may bootstrap a cluster, alone or with a majority, when none of its
+    /// seeds belongs to a cluster.
     pub(super) may_bootstrap: bool,
-    /// The number of machines in its `--initial-cluster`, if the run uses etcd's flags. They are the machines with the lowest ids.
+    /// The number of machines in its `--initial-cluster`, if the run uses etcd's flags. They are
+    /// the machines with the lowest ids.
     pub(super) initial_cluster_size: usize,
-    /// The other machines in its `--initial-cluster`, with the addresses that they had when its process started.
+    /// The other machines in its `--initial-cluster`, with the addresses that they had when its
+    /// process started.
     pub(super) initial_cluster: Vec<MemberEntry>,
     /// The machines that its settings name as seeds. `None` means all machines.
     pub(super) seed_hosts: Option<Vec<usize>>,
@@ -54,7 +65,8 @@ pub(super) struct SimHost {
     pub(super) restore_expect: usize,
     /// The server's settings `heartbeat-interval` and `election-timeout`.
     pub(super) timing: AdaptiveTiming,
-    /// The plan for rejoining the cluster. It is set when the server is removed as dead, and the next start takes it.
+    /// The plan for rejoining the cluster. It is set when the server is removed as dead, and the
+    /// next start takes it.
     pub(super) rejoin: Option<RejoinPlan>,
     /// The request of `mokv recover` for which the process is draining. The next start executes it.
     pub(super) recovery_order: Option<replica::RecoveryOrder>,
@@ -64,11 +76,13 @@ pub(super) struct SimHost {
     pub(super) is_non_voter: bool,
     /// The server's setting `leader-priority`.
     pub(super) leader_priority: u64,
-    /// The generation of the installed release. Peers compare it to detect releases that are too old.
+    /// The generation of the installed release. Peers compare it to detect releases that are too
+    /// old.
     pub(super) generation: u32,
     /// The server's setting `cluster-name`.
     pub(super) cluster_name: &'static str,
-    /// True if member lists and reserved member entries name this machine by an alias (ending in `.lan`) instead of the address that it advertises.
+    /// True if member lists and reserved member entries name this machine by an alias (ending in
+    /// `.lan`) instead of the address that it advertises.
     pub(super) has_address_alias: bool,
     /// Another machine whose name this machine uses, without having its data.
     pub(super) named_after: Option<usize>,
@@ -76,7 +90,8 @@ pub(super) struct SimHost {
     replacement_count: u32,
     /// The latest store format that the release of the current process supports.
     pub(super) latest_format: StoreFormat,
-    /// The latest store format of the release that a scripted scenario has installed. It overrides the random choice of a release.
+    /// The latest store format of the release that a scripted scenario has installed. It overrides
+    /// the random choice of a release.
     pub(super) pinned_format: Option<StoreFormat>,
     /// The storage quota of the server, if a scripted scenario has set one.
     pub(super) quota_bytes: Option<usize>,
@@ -84,44 +99,56 @@ pub(super) struct SimHost {
     pub(super) max_memory_bytes: Option<usize>,
     /// True if its process starts with the flag `force-new-cluster`.
     pub(super) is_forced: bool,
-    /// True once a start with `force-new-cluster` was rejected while no operator was watching. The flag must never take effect after that.
+    /// True once a start with `force-new-cluster` was rejected while no operator was watching. The
+    /// flag must never take effect after that.
     pub(super) is_force_rejected: bool,
-    /// The machine whose data directory and name this machine has copied. Copies use only other copies as seeds.
+    /// The machine whose data directory and name this machine has copied. Copies use only other
+    /// copies as seeds.
     pub(super) copy_of: Option<usize>,
-    /// The reason why the last start failed. It is cleared when the data directory changes or a replica runs.
+    /// The reason why the last start failed. It is cleared when the data directory changes or a
+    /// replica runs.
     pub(super) start_error: Option<StartError>,
-    /// The reply to state requests from other servers, from the time that start-up decides on a forced recovery until the replica runs.
+    /// The reply to state requests from other servers, from the time that start-up decides on a
+    /// forced recovery until the replica runs.
     pub(super) announcement: Option<Bytes>,
     /// The extra seeds that the last start-up returned for the replica.
     pub(super) seeds: Vec<String>,
-    /// Identifies the last restore on this machine, by its number among the run's bootstraps, restores and forced recoveries.
+    /// Identifies the last restore on this machine, by its number among the run's bootstraps,
+    /// restores and forced recoveries.
     pub(super) restore_origin: Option<usize>,
-    /// True from a restore on this machine until its server starts as a member of the restored cluster.
+    /// True from a restore on this machine until its server starts as a member of the restored
+    /// cluster.
     pub(super) has_pending_restore: bool,
     /// The number of times that this machine has lost its data directory.
     pub(super) lost_disk_count: u32,
-    /// Simulates a DNS outage: until this time, the machine cannot resolve its seeds, and other machines cannot resolve it as a seed.
+    /// Simulates a DNS outage: until this time, the machine cannot resolve its seeds, and other
+    /// machines cannot resolve it as a seed.
     pub(super) unresolved_until_us: u64,
     /// True if the server left the cluster for good.
     pub(super) is_retired: bool,
-    /// The number of crashes left in a crash loop. The process crashes each time that it sends a peer message other than Raft's own, such as a forwarded write.
+    /// The number of crashes left in a crash loop. The process crashes each time that it sends a
+    /// peer message other than Raft's own, such as a forwarded write.
     pub(super) crashes_left: u64,
     /// The process is paused until this time.
     pub(super) paused_until_us: u64,
     /// The process is busy with the work of its last event-loop iteration until this time.
     pub(super) busy_until_us: u64,
-    /// True if the process's next event-loop iteration handles expired timers before any input, as it may after a pause.
+    /// True if the process's next event-loop iteration handles expired timers before any input, as
+    /// it may after a pause.
     pub(super) handles_timers_first: bool,
     /// The disk completes nothing until this time.
     pub(super) hung_until_us: u64,
-    /// The disk completes no write to the log until this time. Other writes, such as snapshots, still complete and overtake the log.
+    /// The disk completes no write to the log until this time. Other writes, such as snapshots,
+    /// still complete and overtake the log.
     pub(super) log_hung_until_us: u64,
     /// The time of the next scheduled timer event, or `u64::MAX` if there is none.
     pub(super) timer_at_us: u64,
     pub(super) is_iteration_scheduled: bool,
-    /// The result that recovery must give because of an injected corruption. `None` if no corruption is outstanding.
+    /// The result that recovery must give because of an injected corruption. `None` if no
+    /// corruption is outstanding.
     pub(super) expected_recovery: Option<ExpectedRecovery>,
-    /// False if the machine's own name resolves to a loopback address on this machine, as on Debian.
+    /// False if the machine's own name resolves to a loopback address on this machine, as on
+    /// Debian.
     pub(super) sees_own_address: bool,
     /// Whether the peer URL in its settings is current, outdated, behind NAT or missing.
     pub(super) peer_url_setting: PeerUrlSetting,
@@ -143,7 +170,8 @@ pub(super) enum ProcessState {
     Running(Box<SimServer>),
 }
 
-/// The state of a process whose start-up has not reached a decision yet, because it may have to query other servers first.
+/// The state of a process whose start-up has not reached a decision yet, because it may have to
+/// query other servers first.
 #[derive(Debug)]
 pub(super) struct StartupProgress {
     pub(super) startup: StartSequence,
@@ -157,11 +185,13 @@ pub(super) struct StartupProgress {
     pub(super) has_sent_requests: bool,
     /// The number of committed entries when the server began to request permission to heal.
     pub(super) committed_at_heal_request: u64,
-    /// True if the server may safely discard its corrupt data: when a member responded to it, a majority without this server held an entry that was committed after the request to heal.
+    /// True if the server may safely discard its corrupt data: when a member responded to it, a
+    /// majority without this server held an entry that was committed after the request to heal.
     pub(super) is_dispensable: bool,
 }
 
-/// A process that has recovered its state from disk, and is writing its repairs. It sends nothing before they are durable.
+/// A process that has recovered its state from disk, and is writing its repairs. It sends nothing
+/// before they are durable.
 #[derive(Debug)]
 pub(super) struct PendingReplicaStart {
     /// The remaining disk operations. The first one is in flight.
@@ -169,13 +199,15 @@ pub(super) struct PendingReplicaStart {
     pub(super) replica_start: ReplicaStart,
 }
 
-/// The state of the peer URL in a machine's settings. etcd needs that URL only at its first start, so a migrated member may have a wrong URL or none.
+/// The state of the peer URL in a machine's settings. etcd needs that URL only at its first start,
+/// so a migrated member may have a wrong URL or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(test), allow(dead_code, reason = "only scenarios change it"))]
 pub(super) enum PeerUrlSetting {
     Current,
     Outdated,
-    /// The settings have an address that reaches the machine through NAT, so it is not an address of a local interface.
+    /// The settings have an address that reaches the machine through NAT, so it is not an address
+    /// of a local interface.
     Translated,
     Missing,
 }
@@ -260,7 +292,8 @@ impl SimHost {
         self.move_count = self.move_count.wrapping_add(2);
     }
 
-    /// Returns whether `addr` (`host:port`) is this machine's current peer address, or its `.lan` alias.
+    /// Returns whether `addr` (`host:port`) is this machine's current peer address, or its `.lan`
+    /// alias.
     pub(super) fn has_peer_addr(&self, addr: &str) -> bool {
         addr.replace(".lan:", ":") == self.peer_addr()
     }
@@ -275,7 +308,8 @@ impl SimHost {
         }
     }
 
-    /// Returns the `host:port` that the machine advertises to peers. Every second address change also changes this host name.
+    /// Returns the `host:port` that the machine advertises to peers. Every second address change
+    /// also changes this host name.
     pub(super) fn peer_addr(&self) -> String {
         format!("n{}.v{}:8401", self.id + 1, self.move_count / 2)
     }
@@ -306,9 +340,11 @@ impl SimHost {
         }
     }
 
-    /// Returns the cluster and the last entry of the log on this machine's disk, or `None` if the disk has no data.
+    /// Returns the cluster and the last entry of the log on this machine's disk, or `None` if the
+    /// disk has no data.
     pub(super) fn log_tip(&self) -> Option<LogTip> {
-        // A data directory that was copied here may keep its files in another folder than the last server did, so all folders are tried.
+        // A data directory that was copied here may keep its files in another folder than the last
+        // server did, so all folders are tried.
         [self.disk.member_dir(), MemberDir::EtcdSubdir, MemberDir::DataDir]
             .iter()
             .find_map(|member_dir| self.disk.log_tip(member_dir.relative_path()))
@@ -318,7 +354,8 @@ impl SimHost {
         matches!(self.process, ProcessState::Down)
     }
 
-    /// Ends the machine's process, whatever its state, and invalidates the events that are scheduled for it.
+    /// Ends the machine's process, whatever its state, and invalidates the events that are
+    /// scheduled for it.
     pub(super) fn end_process(&mut self) {
         self.process = ProcessState::Down;
         self.process_id += 1;
@@ -329,7 +366,8 @@ impl SimHost {
         self.busy_until_us = 0;
     }
 
-    /// Starts a process. `corruption` is the corruption that the previous process detected, if any. `highest_used_revision` is the highest revision that any cluster has used so far.
+    /// Starts a process. `corruption` is the corruption that the previous process detected, if any.
+    /// `highest_used_revision` is the highest revision that any cluster has used so far.
     pub(super) fn start(
         &mut self,
         plan: &RunPlan,
@@ -342,7 +380,12 @@ impl SimHost {
 
         let has_known_corruption = corruption.is_some();
         let recovery = self.recovery_order.take();
-        let options = StartOptions { corruption, recovery, rejoin: self.rejoin.take(), ..self.start_options(plan) };
+        let options = StartOptions {
+            corruption,
+            recovery,
+            rejoin: self.rejoin.take(),
+            ..self.start_options(plan)
+        };
         let startup = StartSequence::new(options, self.prng.next_u64(), self.clock.wall_ms(now_us));
 
         let progress = StartupProgress {
@@ -366,12 +409,15 @@ impl SimHost {
         }
     }
 
-    /// Returns the settings of this machine's server. In a managed run, the server has etcd's flags, so it keeps its data in the folder `member`.
+    /// Returns the settings of this machine's server. In a managed run, the server has etcd's
+    /// flags, so it keeps its data in the folder `member`.
     fn settings(&self, plan: &RunPlan) -> EffectiveSettings {
         let (bootstrap, bootstrap_expect) = match plan.bootstrap_mode {
             _ if self.is_non_voter => (false, 0),
             BootstrapMode::Together => (false, plan.servers),
-            BootstrapMode::Majority if self.may_bootstrap && self.initial_cluster_size > 1 => (false, self.initial_cluster_size),
+            BootstrapMode::Majority if self.may_bootstrap && self.initial_cluster_size > 1 => {
+                (false, self.initial_cluster_size)
+            }
             BootstrapMode::One | BootstrapMode::Majority => (self.may_bootstrap, 0),
         };
 
@@ -435,12 +481,19 @@ impl SimHost {
         }
     }
 
-    /// Loads the snapshot, begins to run, and returns the snapshot's header. The repairs must be durable.
+    /// Loads the snapshot, begins to run, and returns the snapshot's header. The repairs must be
+    /// durable.
     ///
     /// # Errors
     /// When the snapshot is corrupt or cannot be read.
-    pub(super) fn run_replica(&mut self, plan: &RunPlan, now_us: u64) -> Result<SnapshotMeta, RecoveryError> {
-        let ProcessState::Starting(start) = std::mem::replace(&mut self.process, ProcessState::Down) else {
+    pub(super) fn run_replica(
+        &mut self,
+        plan: &RunPlan,
+        now_us: u64,
+    ) -> Result<SnapshotMeta, RecoveryError> {
+        let ProcessState::Starting(start) =
+            std::mem::replace(&mut self.process, ProcessState::Down)
+        else {
             panic!("only what is starting begins to run");
         };
 
@@ -483,11 +536,17 @@ impl SimHost {
         Ok(snapshot)
     }
 
-    /// Returns the value of the setting `confirm_moves`. With it, a member that changes its address while it has corrupt data or no seeds waits for `member update`. Only managed runs have a tool that sends this update, so other runs in which such a move can happen turn the setting off.
+    /// Returns the value of the setting `confirm_moves`. With it, a member that changes its address
+    /// while it has corrupt data or no seeds waits for `member update`. Only managed runs have a
+    /// tool that sends this update, so other runs in which such a move can happen turn the setting
+    /// off.
     fn confirms_moves(&self, plan: &RunPlan) -> bool {
         let corruption = [FaultKind::BitRot, FaultKind::LostWrite, FaultKind::MisdirectedWrite];
-        let may_wait_for_update = corruption.into_iter().any(|fault| plan.has(fault)) || !plan.procedures.is_empty();
-        plan.is_managed() || self.copy_of.is_some() || !(plan.has(FaultKind::Move) && may_wait_for_update)
+        let may_wait_for_update =
+            corruption.into_iter().any(|fault| plan.has(fault)) || !plan.procedures.is_empty();
+        plan.is_managed()
+            || self.copy_of.is_some()
+            || !(plan.has(FaultKind::Move) && may_wait_for_update)
     }
 
     /// Returns this machine's entry in the `--initial-cluster` of other machines.
@@ -500,23 +559,32 @@ impl SimHost {
         }
     }
 
-    /// Returns the address to which the machine's own name resolves on this machine. It may be a loopback address.
+    /// Returns the address to which the machine's own name resolves on this machine. It may be a
+    /// loopback address.
     fn own_addr(&self) -> SocketAddr {
         if self.sees_own_address { self.addr() } else { ([127, 0, 1, 1], 8401).into() }
     }
 
-    /// Returns the replica's configuration. It is derived as in the real server, and then gets the plan's small sizes and this machine's release.
-    fn config(&mut self, replica_start: &ReplicaStart, plan: &RunPlan, now_us: u64) -> replica::ReplicaConfig {
+    /// Returns the replica's configuration. It is derived as in the real server, and then gets the
+    /// plan's small sizes and this machine's release.
+    fn config(
+        &mut self,
+        replica_start: &ReplicaStart,
+        plan: &RunPlan,
+        now_us: u64,
+    ) -> replica::ReplicaConfig {
         let addr = self.own_addr();
         let unix_ms = self.clock.wall_ms(now_us);
-        let derived = self.settings(plan).config(replica_start, addr, unix_ms, || self.prng.next_u64());
+        let derived =
+            self.settings(plan).config(replica_start, addr, unix_ms, || self.prng.next_u64());
 
         if plan.has_production_limits {
             let tuning = replica::ReplicaTuning { traces: true, ..derived.tuning };
             return replica::ReplicaConfig { hash_seed: 1, tuning, ..derived };
         }
 
-        // A tiny window for uncommitted writes is used only on fast machines, because the real window grows with the commit latency.
+        // A tiny window for uncommitted writes is used only on fast machines, because the real
+        // window grows with the commit latency.
         let has_small_window = plan.seed % 13 > 8 && plan.speeds.timeout_factor() == 1;
         let tuning = replica::ReplicaTuning {
             max_share_bytes: if has_small_window { 256 } else { derived.tuning.max_share_bytes },
@@ -548,7 +616,8 @@ impl SimHost {
     }
 }
 
-/// Returns the limits of the client service. They are so low that a few small keys already need several time slices and response chunks, and exhaust the budgets.
+/// Returns the limits of the client service. They are so low that a few small keys already need
+/// several time slices and response chunks, and exhaust the budgets.
 fn limits(plan: &RunPlan) -> ClientLimits {
     if plan.has_production_limits {
         return ClientLimits::new(plan.max_memory_bytes, plan.executors);
@@ -560,18 +629,22 @@ fn limits(plan: &RunPlan) -> ClientLimits {
         keys_per_slice: part_bytes.div_ceil(128),
         small_response_bytes: part_bytes / 4,
         response_bytes: 3 * part_bytes,
-        // Each watch response counts as one byte here, so one or two streams exhaust the event budget.
+        // Each watch response counts as one byte here, so one or two streams exhaust the event
+        // budget.
         event_bytes: 1 + plan.servers % 2,
-        // Only the larger of these budgets lets a watch stream that is offloaded to a worker queue a burst of events.
+        // Only the larger of these budgets lets a watch stream that is offloaded to a worker queue
+        // a burst of events.
         shard_bytes: part_bytes * if plan.seed.is_multiple_of(3) { 64 } else { 16 },
         small_group_gets: usize::from(plan.seed.is_multiple_of(5)),
         waiting_group_bytes: 16 * part_bytes,
         watched_history_bytes: 4 * part_bytes,
         txn_keys: part_bytes.div_ceil(8),
         small_txn_keys: part_bytes / 64,
-        // Half of the seeds have almost no progress notifications, because their timer would wake a stream and hide a lost wake-up.
+        // Half of the seeds have almost no progress notifications, because their timer would wake a
+        // stream and hide a lost wake-up.
         progress_interval_ms: if plan.seed.is_multiple_of(2) { 1_500 } else { 3_600_000 },
-        max_wait_ms: (6_000 * plan.speeds.timeout_factor()).min(ClientLimits::default().max_wait_ms),
+        max_wait_ms: (6_000 * plan.speeds.timeout_factor())
+            .min(ClientLimits::default().max_wait_ms),
         max_unread_contended_ms: 1_000,
         bcrypt_cost: 4,
         token_ttl_ms: u64::MAX,

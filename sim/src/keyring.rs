@@ -1,4 +1,5 @@
-//! Stores the auth tokens that logins have returned, and draws a valid, outdated or forged credential for each client call.
+//! Stores the auth tokens that logins have returned, and draws a valid, outdated or forged
+//! credential for each client call.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ impl ClientKeyring {
         ClientKeyring { users: &USERS[..users], tokens: BTreeMap::new() }
     }
 
-    /// Draws the credential for a request: none, a forged token, an old token, the newest token or a client certificate.
+    /// Draws the credential for a request: none, a forged token, an old token, the newest token or
+    /// a client certificate.
     pub(crate) fn draw(&self, prng: &mut Prng) -> SimCredential {
         if self.users.is_empty() {
             return SimCredential::Anonymous;
@@ -38,7 +40,10 @@ impl ClientKeyring {
                 // Changes one character near the end of the token, which is part of its signature.
                 let mut forged = last.clone();
                 let position = last.len() - 4;
-                forged.replace_range(position..=position, if last[position..].starts_with('A') { "B" } else { "A" });
+                forged.replace_range(
+                    position..=position,
+                    if last[position..].starts_with('A') { "B" } else { "A" },
+                );
                 SimCredential::Token(forged)
             }
             ([.., old, _], 2..5) => SimCredential::Token(old.clone()),

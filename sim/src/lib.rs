@@ -23,7 +23,11 @@
 //!            operator: restores, forces and rolls back, under faults again       operator
 //! ```
 //!
-//! A run begins with a safety phase, with any faults that a store can survive: the [fault atlas](disk::FaultAtlas) preserves an intact copy of all data that a majority acknowledged. A liveness phase follows, in which the faults stop and the cluster must recover. In half of the runs, a simulated operator then replaces the cluster by another. The run ends with the first violation.
+//! A run begins with a safety phase, with any faults that a store can survive: the [fault
+//! atlas](disk::FaultAtlas) preserves an intact copy of all data that a majority acknowledged. A
+//! liveness phase follows, in which the faults stop and the cluster must recover. In half of the
+//! runs, a simulated operator then replaces the cluster by another. The run ends with the first
+//! violation.
 //!
 //! # Not simulated
 //! The simulator executes actions in the simplest way. Tests with real processes cover glommio,
@@ -31,11 +35,12 @@
 //! thread, and only the channels between them have delays. Tokens do not expire.
 
 mod clock;
-mod liveness;
 pub mod disk;
+mod foreign_peer;
 mod host;
 mod invariants;
 mod keyring;
+mod liveness;
 mod model;
 mod nemesis;
 mod network;
@@ -49,7 +54,6 @@ mod server;
 mod sessions;
 pub mod shrink;
 pub mod speeds;
-mod foreign_peer;
 pub mod trace;
 mod values;
 mod violation;
@@ -58,7 +62,7 @@ mod world;
 
 pub use invariants::{CoverageCounters, Seen};
 pub use mokv_checker::{checker, history};
-pub use run::{RunOutcome, run_until_violated, run};
+pub use run::{RunOutcome, run, run_until_violated};
 pub use violation::{CheckedProperty, PropertyViolation};
 pub use world::RunCounters;
 

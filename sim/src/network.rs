@@ -1,6 +1,10 @@
 //! The network between machines: it delays, loses, duplicates, reorders and corrupts messages.
 //!
-//! All of this happens to datagrams. Peer links are connections, as in the real transport: because of TCP and the checksums of frames, messages arrive complete and in order, until a connection breaks and loses the messages in flight. With [`FaultKind::Duplication`], [`FaultKind::Reordering`] and [`FaultKind::Loss`], Raft messages get weaker guarantees than that, because Raft must tolerate any network (Raft §5).
+//! All of this happens to datagrams. Peer links are connections, as in the real transport: because
+//! of TCP and the checksums of frames, messages arrive complete and in order, until a connection
+//! breaks and loses the messages in flight. With [`FaultKind::Duplication`],
+//! [`FaultKind::Reordering`] and [`FaultKind::Loss`], Raft messages get weaker guarantees than
+//! that, because Raft must tolerate any network (Raft §5).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +24,12 @@ const SLOW_FACTOR: u64 = 40;
 /// The longest delay of a slow message, in µs.
 const MAX_DELAY_US: u64 = 1_500_000;
 
-/// The largest message that passes a path which drops full-size packets (an MTU black hole). It is far below a real MTU, because simulated values are small.
+/// The largest message that passes a path which drops full-size packets (an MTU black hole). It is
+/// far below a real MTU, because simulated values are small.
 const MAX_SMALL_MESSAGE_BYTES: usize = 400;
 
-/// The speed of a path, as set by a scripted scenario. Unlike a plan's [`MachineSpeeds`], it does not scale up the size of keys and values.
+/// The speed of a path, as set by a scripted scenario. Unlike a plan's [`MachineSpeeds`], it does
+/// not scale up the size of keys and values.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PathSpeed {
     pub(super) round_trip_us: u64,
@@ -47,7 +53,8 @@ pub(super) struct SimNetwork {
     blocked: BTreeSet<NetworkPath>,
     /// Paths that drop full-size packets.
     black_holes: BTreeSet<NetworkPath>,
-    /// True in the liveness phase, in which no message is lost, duplicated, reordered, corrupted or slowed at random. Blocked paths stay blocked.
+    /// True in the liveness phase, in which no message is lost, duplicated, reordered, corrupted or
+    /// slowed at random. Blocked paths stay blocked.
     are_faults_suspended: bool,
 }
 
@@ -142,7 +149,8 @@ impl SimNetwork {
         if is_slow { (delay_us * SLOW_FACTOR).min(MAX_DELAY_US) } else { delay_us }
     }
 
-    /// Returns the fixed one-way latency of a path, which is added to the random delay of each message.
+    /// Returns the fixed one-way latency of a path, which is added to the random delay of each
+    /// message.
     pub(super) fn propagation_us(&self, path: NetworkPath) -> u64 {
         match self.path_speeds.get(&path) {
             Some(speed) => speed.round_trip_us / 2,
@@ -172,7 +180,8 @@ impl SimNetwork {
         (0..copies).map(|_| self.datagram_delivery(bytes.clone())).collect()
     }
 
-    /// Sends a Raft message over an open link, which may lose, reorder or duplicate it. Returns the copies that will arrive.
+    /// Sends a Raft message over an open link, which may lose, reorder or duplicate it. Returns the
+    /// copies that will arrive.
     pub(super) fn consensus_message(&mut self, bytes: Bytes) -> Vec<MessageDelivery> {
         if self.draw_fault(self.has_loss) {
             return Vec::new();
@@ -198,7 +207,8 @@ impl SimNetwork {
         MessageDelivery { after_us: self.delay_us(), bytes, may_overtake: false }
     }
 
-    /// Draws whether a frame on a link is corrupted. The receiver would detect that by the checksum and close the connection, so the caller breaks the link.
+    /// Draws whether a frame on a link is corrupted. The receiver would detect that by the checksum
+    /// and close the connection, so the caller breaks the link.
     pub(super) fn draw_frame_corruption(&mut self) -> bool {
         self.has_corruption && self.draw_fault(true) && self.prng.below(10) == 0
     }

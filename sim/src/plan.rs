@@ -1,4 +1,5 @@
-//! The plan of a simulation run: the number of servers, the enabled faults, the kinds of requests, and all sizes and times. Each seed draws its own plan (swarm testing).
+//! The plan of a simulation run: the number of servers, the enabled faults, the kinds of requests,
+//! and all sizes and times. Each seed draws its own plan (swarm testing).
 //!
 //! Many runs with different faults explore more than runs with all faults at once (Groce et al.,
 //! "Swarm Testing", ISSTA 2012), because one fault may hide the effects of another. So each seed
@@ -7,15 +8,15 @@
 //!
 //! Besides [`FaultKind`], a plan varies what a short run would otherwise never reach:
 //!
-//! - Budgets are tiny, and servers keep only a few log entries in memory. A quarter of the seeds have
-//!   a memory limit of 8 to 64 KiB, and in a sixth the disks report that they are nearly full.
+//! - Budgets are tiny, and servers keep only a few log entries in memory. A quarter of the seeds
+//!   have a memory limit of 8 to 64 KiB, and in a sixth the disks report that they are nearly full.
 //! - In a quarter of the seeds, some or all machines have slow disks, links or processors for the
 //!   whole run.
 //! - Machines may be non-voters, have a leader priority, or have an alias for their address.
 //! - Work takes time, so a long step of the store or of a call delays heartbeats and timers.
 //! - Clients decode the real responses. Some read slowly, stall or cancel their calls.
-//! - A third of the seeds have access control. Clients then call with tokens, certificates, outdated
-//!   or forged tokens, or no credential.
+//! - A third of the seeds have access control. Clients then call with tokens, certificates,
+//!   outdated or forged tokens, or no credential.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,7 +25,8 @@ use crate::speeds::MachineSpeeds;
 use mokv::prng::Prng;
 use mokv::types::StoreFormat;
 
-/// The latest store format of the old release, which the servers run at first under [`FaultKind::Upgrade`].
+/// The latest store format of the old release, which the servers run at first under
+/// [`FaultKind::Upgrade`].
 pub(crate) const OLD_FORMAT: StoreFormat = StoreFormat::AUTOMATIC;
 
 /// The most machines in a run, including those that join later.
@@ -35,7 +37,9 @@ pub(crate) const USERS: [&str; 3] = ["ann", "bob", "cy"];
 pub const MAX_USERS: usize = USERS.len();
 const MIN_SERVERS: u64 = 3;
 const MAX_SERVERS: u64 = 7;
-/// The two timeouts for the removal of dead voters, in ms, in runs that enable it. With the short one, most removed voters come back afterwards. With the long one, a dead voter may be demoted to a learner before it is removed.
+/// The two timeouts for the removal of dead voters, in ms, in runs that enable it. With the short
+/// one, most removed voters come back afterwards. With the long one, a dead voter may be demoted to
+/// a learner before it is removed.
 const DEAD_AFTER_MS: [u64; 2] = [3_000, 25_000];
 /// The latency of messages in a slow network, in µs. A round trip still fits into an election
 /// timeout.
@@ -43,7 +47,8 @@ const SLOW_LATENCY_US: (u64, u64) = (20_000, 100_000);
 /// The removal of dead voters always leaves at least this many voters.
 pub(super) const MIN_VOTERS: usize = 3;
 
-/// A kind of fault or operator action that a run may enable. The option `--faults` takes the names of these variants.
+/// A kind of fault or operator action that a run may enable. The option `--faults` takes the names
+/// of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
     /// A process is killed. Its completed writes stay visible, even if they are not durable.
@@ -121,7 +126,8 @@ pub enum RequestKind {
     List,
     /// Read a key from the local store of a server, which may be outdated.
     StaleGet,
-    /// Compare, read and write keys in one transaction. Sometimes the client requests a compaction instead.
+    /// Compare, read and write keys in one transaction. Sometimes the client requests a compaction
+    /// instead.
     Txn,
     /// Read a range of keys.
     Range,
@@ -132,20 +138,24 @@ pub enum RequestKind {
 pub enum BootstrapMode {
     /// The first server bootstraps the cluster alone, and the others join it.
     One,
-    /// All initial servers bootstrap together, with `bootstrap-expect`. Servers that join later have the same setting.
+    /// All initial servers bootstrap together, with `bootstrap-expect`. Servers that join later
+    /// have the same setting.
     Together,
-    /// A majority of the initial servers bootstraps, as under etcd's flags. A simulated tool then adds, promotes and removes the members.
+    /// A majority of the initial servers bootstraps, as under etcd's flags. A simulated tool then
+    /// adds, promotes and removes the members.
     Majority,
 }
 
-/// A recovery procedure that the simulated operator runs after the cluster has recovered from the faults.
+/// A recovery procedure that the simulated operator runs after the cluster has recovered from the
+/// faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OperatorProcedure {
     /// Restore a backup on one, some or all machines.
     Restore,
     /// Force a new cluster on the only machine that is left.
     Force,
-    /// Force a new cluster although the other members work, and then go back to the original cluster.
+    /// Force a new cluster although the other members work, and then go back to the original
+    /// cluster.
     ForceByMistake,
     /// Copy all data directories, and put the copies back later.
     RollBack,
@@ -153,7 +163,8 @@ pub enum OperatorProcedure {
     Found,
     /// Lose some machines, and run `mokv recover` on the others.
     Recover,
-    /// Wipe all machines, one at a time, so that they bootstrap a new cluster. This variant and all later ones are unattended: no remedy and no other procedure follows them.
+    /// Wipe all machines, one at a time, so that they bootstrap a new cluster. This variant and all
+    /// later ones are unattended: no remedy and no other procedure follows them.
     UnattendedFound,
     /// Set `force-new-cluster` on some machines, and never remove it.
     UnattendedForce,
@@ -181,7 +192,9 @@ impl OperatorProcedure {
         OperatorProcedure::Recover,
     ];
 
-    /// Draws the procedures of a seed. Half of the seeds get one or two attended procedures, most often a restore or a forced recovery, which have the most variants. A fifth of all seeds then run `mokv recover`. Most seeds end with an unattended procedure.
+    /// Draws the procedures of a seed. Half of the seeds get one or two attended procedures, most
+    /// often a restore or a forced recovery, which have the most variants. A fifth of all seeds
+    /// then run `mokv recover`. Most seeds end with an unattended procedure.
     fn draw(seed: u64) -> Vec<OperatorProcedure> {
         let mut prng = Prng::new(seed ^ 0x7072_6f63);
         let count = [0, 0, 0, 0, 1, 1, 1, 2][prng.below(8) as usize];
@@ -239,9 +252,11 @@ pub struct RunPlan {
     pub dead_after_ms: u64,
     /// The memory limit of each server.
     pub max_memory_bytes: usize,
-    /// The time for which the history of revisions is kept, in ms. With 0, only its size triggers a compaction.
+    /// The time for which the history of revisions is kept, in ms. With 0, only its size triggers a
+    /// compaction.
     pub history_ms: u64,
-    /// The size of one chunk of a large response. The budgets of the service are proportional to it.
+    /// The size of one chunk of a large response. The budgets of the service are proportional to
+    /// it.
     pub part_bytes: usize,
     /// The number of executors of each server, 1 to 4.
     pub executors: usize,
@@ -251,7 +266,8 @@ pub struct RunPlan {
     pub holders: usize,
     /// The number of users besides root, at most [`MAX_USERS`]; 0: access control stays off.
     pub users: usize,
-    /// The simulated time that one unit of the store's work, or one time slice of a call, takes, in µs. It is large, so that a few keys cost as much as thousands. The liveness phase caps it.
+    /// The simulated time that one unit of the store's work, or one time slice of a call, takes, in
+    /// µs. It is large, so that a few keys cost as much as thousands. The liveness phase caps it.
     pub work_us: u64,
     /// The interval at which servers verify their files and compare their stores, in ms.
     pub check_interval_ms: u64,
@@ -263,7 +279,8 @@ pub struct RunPlan {
     pub has_priorities: bool,
     /// Which machines are slow, and how slow their disks, links and processors are.
     pub speeds: MachineSpeeds,
-    /// True if the servers use the sizes and limits of production instead of the small ones in this plan. Only scripted scenarios set it.
+    /// True if the servers use the sizes and limits of production instead of the small ones in this
+    /// plan. Only scripted scenarios set it.
     pub has_production_limits: bool,
     /// The procedures of the operator, in order.
     pub procedures: Vec<OperatorProcedure>,
@@ -363,7 +380,8 @@ impl RunPlan {
     pub fn draw(seed: u64, duration_ms: u64) -> RunPlan {
         let mut prng = Prng::new(seed ^ 0x706c_616e);
         let servers = MIN_SERVERS + prng.below(MAX_SERVERS - MIN_SERVERS + 1);
-        // Takes the smaller of two draws to prefer small clusters: they are the most common, and lose their majority soonest.
+        // Takes the smaller of two draws to prefer small clusters: they are the most common, and
+        // lose their majority soonest.
         let servers = servers.min(MIN_SERVERS + prng.below(MAX_SERVERS - MIN_SERVERS + 1));
 
         let fault_quarters = 1 + prng.below(3);
@@ -397,7 +415,8 @@ impl RunPlan {
             retained_log_bytes: log_bytes >> prng.below(4),
             segment_bytes: (32 << 10) << prng.below(4),
             chunk_bytes: (4 << 10) << prng.below(5),
-            // Slow round trips or disks always get large appends, because one entry per round trip would take too long.
+            // Slow round trips or disks always get large appends, because one entry per round trip
+            // would take too long.
             append_bytes: (1 << (22 * prng.below(3) / 2)).max(usize::from(has_slow_commits) << 22),
             appends: 1 << (4 * prng.below(3)),
             bootstrap_mode: [BootstrapMode::One, BootstrapMode::Together, BootstrapMode::Majority]
@@ -412,7 +431,8 @@ impl RunPlan {
             part_bytes: 64 << prng.below(7),
             executors: [1, 2, 3, 4, 4][Prng::new(seed ^ 0x6578_6563).below(5) as usize],
             watchers: prng.below(4) as usize,
-            // Half of the seeds have no lease holders, because leases keep the log busy and some faults need an idle log.
+            // Half of the seeds have no lease holders, because leases keep the log busy and some
+            // faults need an idle log.
             holders: (prng.below(2) * (1 + prng.below(3))) as usize,
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
@@ -426,7 +446,8 @@ impl RunPlan {
         }
     }
 
-    /// Returns the number of voters that the automatic removal of dead voters must leave, or `None` if that removal is disabled.
+    /// Returns the number of voters that the automatic removal of dead voters must leave, or `None`
+    /// if that removal is disabled.
     #[must_use]
     pub fn voter_floor(&self) -> Option<usize> {
         (self.dead_after_ms > 0).then_some(MIN_VOTERS)
@@ -438,7 +459,9 @@ impl RunPlan {
         self.max_memory_bytes < usize::MAX
     }
 
-    /// Returns the size that the disks report during the faults, or `None` if they report none. In one seed of six the disks appear nearly full, so servers remove files, take snapshots early and pause puts.
+    /// Returns the size that the disks report during the faults, or `None` if they report none. In
+    /// one seed of six the disks appear nearly full, so servers remove files, take snapshots early
+    /// and pause puts.
     #[must_use]
     pub fn nominal_disk_bytes(&self) -> Option<u64> {
         let is_small = self.seed % 6 == 2 && !self.faults.is_empty();
@@ -452,25 +475,29 @@ impl RunPlan {
         if self.bootstrap_mode == BootstrapMode::Together { self.servers } else { 0 }
     }
 
-    /// Returns whether the settings of a machine let it bootstrap a cluster without `bootstrap-expect`.
+    /// Returns whether the settings of a machine let it bootstrap a cluster without
+    /// `bootstrap-expect`.
     #[must_use]
     pub fn may_bootstrap(&self, host_id: usize) -> bool {
         host_id == 0 || self.is_managed() && host_id < self.servers
     }
 
-    /// Returns the ids of the machines that begin as non-voters. Runs with an upgrade have none, because no earlier release has that setting.
+    /// Returns the ids of the machines that begin as non-voters. Runs with an upgrade have none,
+    /// because no earlier release has that setting.
     #[must_use]
     pub fn non_voter_hosts(&self) -> std::ops::Range<usize> {
         self.servers..self.servers + if self.has(FaultKind::Upgrade) { 0 } else { self.non_voters }
     }
 
-    /// Returns whether the run is managed: the servers have etcd's flags, and a simulated tool adds, promotes and removes the members through etcd's API.
+    /// Returns whether the run is managed: the servers have etcd's flags, and a simulated tool
+    /// adds, promotes and removes the members through etcd's API.
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.bootstrap_mode == BootstrapMode::Majority
     }
 
-    /// Returns whether the run has a session that sets prefix quotas. One in four runs with watchers or lease holders has one.
+    /// Returns whether the run has a session that sets prefix quotas. One in four runs with
+    /// watchers or lease holders has one.
     pub(super) fn has_quotas(&self) -> bool {
         self.seed % 4 == 3 && self.watchers + self.holders > 0
     }

@@ -1,6 +1,7 @@
 //! The simulator's queue of scheduled events, ordered by simulated time.
 //!
-//! Events with the same time happen in the order in which they were scheduled, so a run depends only on its seed.
+//! Events with the same time happen in the order in which they were scheduled, so a run depends
+//! only on its seed.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,6 +1,8 @@
 //! Generates random API requests for the calls in the client history, and for watches.
 //!
-//! Transactions write only their own keys (`t0`, `t1`, ...), so that the history of the plain keys (`k0`, `k1`, ...) stays simple to check. Transactions read all keys, at the current and at earlier revisions. Many are rejected, and those errors are checked too.
+//! Transactions write only their own keys (`t0`, `t1`, ...), so that the history of the plain keys
+//! (`k0`, `k1`, ...) stays simple to check. Transactions read all keys, at the current and at
+//! earlier revisions. Many are rejected, and those errors are checked too.
 
 use bytes::Bytes;
 use mokv::prng::Prng;
@@ -20,21 +22,24 @@ use crate::values::encode_value;
 
 /// The number of keys that transactions write: `t0`, `t1` and so on.
 const TXN_KEY_COUNT: u64 = 12;
-/// The prefix of the key in the first compare of each generated transaction. It distinguishes them from transactions that the service builds.
+/// The prefix of the key in the first compare of each generated transaction. It distinguishes them
+/// from transactions that the service builds.
 const MARKER_PREFIX: &str = "request";
 
 /// Generates random requests for one call, deterministically from the seed and the call's number.
 #[derive(Debug)]
 pub(super) struct RequestGenerator {
     prng: Prng,
-    /// The number of the call. It goes into compares and values, so that no two generated transactions are equal.
+    /// The number of the call. It goes into compares and values, so that no two generated
+    /// transactions are equal.
     request_id: u64,
     /// A recent revision of the store.
     revision: i64,
     /// A recent lease, or 0.
     lease: i64,
     value_bytes: usize,
-    /// True if the request may name only single keys and no ranges. Only such a transaction can join a worker's group of writes.
+    /// True if the request may name only single keys and no ranges. Only such a transaction can
+    /// join a worker's group of writes.
     has_only_single_keys: bool,
 }
 
@@ -44,7 +49,12 @@ pub(super) fn is_generated(request: &TxnRequest) -> bool {
 }
 
 impl RequestGenerator {
-    pub(super) fn new(seed: u64, request_id: u64, model: &StoreModel, value_bytes: usize) -> RequestGenerator {
+    pub(super) fn new(
+        seed: u64,
+        request_id: u64,
+        model: &StoreModel,
+        value_bytes: usize,
+    ) -> RequestGenerator {
         let prng = Prng::new(seed ^ (request_id << 20) ^ 0x7265_7173);
         let lease = model.leases.keys().next().copied().unwrap_or(0);
         RequestGenerator {
@@ -57,7 +67,8 @@ impl RequestGenerator {
         }
     }
 
-    /// Draws the API request for a call of the history. Most calls can use either mökv's own method or etcd's equivalent.
+    /// Draws the API request for a call of the history. Most calls can use either mökv's own method
+    /// or etcd's equivalent.
     pub(super) fn request(&mut self, call: ClientCall) -> service::Request {
         use service::Request as To;
         let key = call.key().as_ref().map_or_default(WorkloadKey::to_string);
@@ -77,11 +88,13 @@ impl RequestGenerator {
             (ClientCall::Get { .. } | ClientCall::StaleGet { .. }, true) => {
                 To::Get(api::GetRequest { key, stale })
             }
-            (ClientCall::Get { .. } | ClientCall::StaleGet { .. }, false) => To::Range(RangeRequest {
-                key: key.into(),
-                serializable: stale,
-                ..Default::default()
-            }),
+            (ClientCall::Get { .. } | ClientCall::StaleGet { .. }, false) => {
+                To::Range(RangeRequest {
+                    key: key.into(),
+                    serializable: stale,
+                    ..Default::default()
+                })
+            }
             (ClientCall::List, _) => To::List(()),
             (ClientCall::Txn, _) => self.write(),
             (ClientCall::Range, streams) => match self.range() {
@@ -126,7 +139,8 @@ impl RequestGenerator {
         self.has_only_single_keys = self.prng.below(2) == 0;
         loop {
             let mut request = self.txn(2);
-            // This compare is always true, because its key never exists. It makes the command unique.
+            // This compare is always true, because its key never exists. It makes the command
+            // unique.
             request.compare.insert(
                 0,
                 Compare {
@@ -176,12 +190,14 @@ impl RequestGenerator {
         (self.revision + 2 - offset).max(1)
     }
 
-    /// Draws one of the keys that transactions write. The linearizability history does not cover these keys.
+    /// Draws one of the keys that transactions write. The linearizability history does not cover
+    /// these keys.
     pub(super) fn key(&mut self) -> Bytes {
         Bytes::from(format!("t{}", self.prng.below(TXN_KEY_COUNT)))
     }
 
-    /// Draws the `key` and `range_end` of a single key or of a range, among the keys that begin with one of `letters`.
+    /// Draws the `key` and `range_end` of a single key or of a range, among the keys that begin
+    /// with one of `letters`.
     fn bounds(&mut self, letters: &[u8]) -> (Bytes, Bytes) {
         let letter = letters[self.prng.below(letters.len() as u64) as usize] as char;
         let first = format!("{letter}{}", self.prng.below(TXN_KEY_COUNT));

@@ -1,10 +1,11 @@
-//! A client call as the simulated client sees it: the request, the credential, how fast the client reads, and the events that come back.
+//! A client call as the simulated client sees it: the request, the credential, how fast the client
+//! reads, and the events that come back.
 
 use bytes::Bytes;
 
 use crate::history::ClientCall;
 use mokv::prng::Prng;
-use mokv::service::{AccessLevel, CallerCredential, Error, CallHead, Request, ClientIdentity};
+use mokv::service::{AccessLevel, CallHead, CallerCredential, ClientIdentity, Error, Request};
 use mokv::store::ROOT;
 use mokv::types::{StoreFormat, UserNameHash};
 
@@ -15,9 +16,11 @@ pub(crate) struct SimCall {
     pub(crate) caller: SimCredential,
     pub(crate) request: Request,
     pub(crate) read_speed: ReadSpeed,
-    /// Identifies the client's connection. Calls with the same number reach the same executor. With `None`, a call reaches a random executor.
+    /// Identifies the client's connection. Calls with the same number reach the same executor. With
+    /// `None`, a call reaches a random executor.
     pub(crate) connection: Option<u64>,
-    /// The call's operation in the linearizability history, whose result the client gets at the end. With `None`, the client gets each [`CallEvent`] as it is sent.
+    /// The call's operation in the linearizability history, whose result the client gets at the
+    /// end. With `None`, the client gets each [`CallEvent`] as it is sent.
     pub(crate) history_call: Option<ClientCall>,
 }
 
@@ -55,7 +58,8 @@ pub(crate) enum CallEvent {
 }
 
 impl SimCall {
-    /// Creates a call by root, without a deadline, from a client that reads fast. `client` is the last byte of the client's IP address.
+    /// Creates a call by root, without a deadline, from a client that reads fast. `client` is the
+    /// last byte of the client's IP address.
     pub(crate) fn new(client: u8, request: Request) -> SimCall {
         let (client, copies_values) = ([10, 1, 0, client].into(), client.is_multiple_of(2));
         let head = CallHead {
@@ -67,7 +71,10 @@ impl SimCall {
             copies_values,
             is_pipelined: false,
             backup_format: Some(StoreFormat::LATEST),
-            identity: Some(ClientIdentity { addr: Some((client, 1).into()), ..ClientIdentity::default() }.into()),
+            identity: Some(
+                ClientIdentity { addr: Some((client, 1).into()), ..ClientIdentity::default() }
+                    .into(),
+            ),
             request_bytes: 0,
             request_ms: 0,
         };
@@ -87,7 +94,9 @@ impl SimCall {
     pub(crate) fn with_credential(mut self, caller: SimCredential) -> SimCall {
         self.head.credential = match &caller {
             SimCredential::Anonymous => CallerCredential::None,
-            SimCredential::Certificate(name) => CallerCredential::CertificateName(UserNameHash::of(name).into()),
+            SimCredential::Certificate(name) => {
+                CallerCredential::CertificateName(UserNameHash::of(name).into())
+            }
             SimCredential::Token(token) => CallerCredential::from_header(token.as_bytes(), None),
         };
         SimCall { caller, ..self }

@@ -1,9 +1,10 @@
-//! Runs one seed from beginning to end: the fault phase, the liveness phase, and the operator's procedures.
+//! Runs one seed from beginning to end: the fault phase, the liveness phase, and the operator's
+//! procedures.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::liveness;
 use super::history::ClientHistory;
+use super::liveness;
 use super::nemesis::Nemesis;
 use super::operator;
 use super::plan::RunPlan;
@@ -17,7 +18,8 @@ use super::world::{RunCounters, SimWorld};
 pub struct RunOutcome {
     /// The plan of the run.
     pub plan: RunPlan,
-    /// The first violation, if any. [`run_until_violated`] returns a violation of its target property even if others came first.
+    /// The first violation, if any. [`run_until_violated`] returns a violation of its target
+    /// property even if others came first.
     pub violation: Option<PropertyViolation>,
     /// The hash of all events.
     pub trace_hash: u64,
@@ -37,7 +39,9 @@ pub fn run(plan: RunPlan, trace: RunTrace) -> RunOutcome {
     run_world(SimWorld::new(sessions::for_plan(&plan), plan, trace))
 }
 
-/// Runs a plan until the property with this name is violated. Violations of other invariants do not end the run, so that an early check cannot hide whether a later one works. The mutation tests use this.
+/// Runs a plan until the property with this name is violated. Violations of other invariants do not
+/// end the run, so that an early check cannot hide whether a later one works. The mutation tests
+/// use this.
 #[must_use]
 pub fn run_until_violated(plan: RunPlan, property: &str) -> RunOutcome {
     let mut world = SimWorld::new(sessions::for_plan(&plan), plan, RunTrace::silent());
@@ -50,11 +54,14 @@ fn run_world(mut world: SimWorld) -> RunOutcome {
     let result = catch_unwind(AssertUnwindSafe(|| run_phases(&mut world)));
     let violation = match result {
         Ok(result) => result.err(),
-        Err(panic) => {
-            Some(PropertyViolation { property: CheckedProperty::Assertion, detail: panic_text(panic.as_ref()) })
-        }
+        Err(panic) => Some(PropertyViolation {
+            property: CheckedProperty::Assertion,
+            detail: panic_text(panic.as_ref()),
+        }),
     };
-    let is_target = |candidate: &PropertyViolation| world.invariants.target_property.as_deref() == Some(candidate.property.name());
+    let is_target = |candidate: &PropertyViolation| {
+        world.invariants.target_property.as_deref() == Some(candidate.property.name())
+    };
     let violation = match violation {
         Some(target) if is_target(&target) => Some(target),
         other => world.invariants.other_violation.take().or(other),
@@ -65,7 +72,8 @@ fn run_world(mut world: SimWorld) -> RunOutcome {
     world.counters.seen = world.invariants.counts;
     let history = world.workload.history().clone();
     world.counters.unknown_outcomes =
-        history.operations.iter().filter(|operation| operation.completion().is_none()).count() as u64;
+        history.operations.iter().filter(|operation| operation.completion().is_none()).count()
+            as u64;
 
     RunOutcome {
         trace_hash: world.trace.hash(),
@@ -88,7 +96,8 @@ fn run_phases(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     }
 
     nemesis.end_all(world);
-    // Waits for the end of the nemesis's quiet period, because the liveness phase begins with faults of its own.
+    // Waits for the end of the nemesis's quiet period, because the liveness phase begins with
+    // faults of its own.
     world.run_until(nemesis.quiet_until_us.max(world.now_us))?;
     liveness::run_liveness_phase(world)?;
     operator::run_procedures(world)

@@ -16,21 +16,24 @@
 
 use std::collections::BTreeSet;
 
-use super::plan::{RunPlan, RequestKind};
+use super::plan::{RequestKind, RunPlan};
 
 /// The most simulation runs that shrinking one plan may take.
 pub const MAX_TRIES: usize = 600;
 /// The number of consecutive seeds with which each smaller plan is tried.
 const SEEDS_PER_PLAN: u64 = 3;
-/// The granularity of shortened durations, in ms. It is a hundredth of a minute, because `--minutes` must be able to state them.
+/// The granularity of shortened durations, in ms. It is a hundredth of a minute, because
+/// `--minutes` must be able to state them.
 const DURATION_STEP_MS: u64 = 600;
 /// The fewest servers of a cluster that tolerates the loss of one.
 const MIN_SERVERS: usize = 3;
 
-/// One way to shrink a plan. It returns candidates that are smaller in one dimension, the smallest first.
+/// One way to shrink a plan. It returns candidates that are smaller in one dimension, the smallest
+/// first.
 type ShrinkStep = fn(&RunPlan) -> Vec<RunPlan>;
 
-/// The ways to shrink a plan, in the order in which they are tried. Duration comes first, because a shorter run makes all later tries cheaper.
+/// The ways to shrink a plan, in the order in which they are tried. Duration comes first, because a
+/// shorter run makes all later tries cheaper.
 const SHRINK_STEPS: [ShrinkStep; 8] = [
     shorter,
     fewer_procedures,
@@ -97,7 +100,9 @@ impl<F: FnMut(&RunPlan) -> bool> ShrinkSearch<F> {
 fn shorter(plan: &RunPlan) -> Vec<RunPlan> {
     let steps = plan.duration_ms / DURATION_STEP_MS;
     let candidates = smaller_numbers(steps, 0).into_iter();
-    candidates.map(|steps| RunPlan { duration_ms: steps * DURATION_STEP_MS, ..plan.clone() }).collect()
+    candidates
+        .map(|steps| RunPlan { duration_ms: steps * DURATION_STEP_MS, ..plan.clone() })
+        .collect()
 }
 
 fn fewer_procedures(plan: &RunPlan) -> Vec<RunPlan> {
@@ -114,7 +119,8 @@ fn fewer_faults(plan: &RunPlan) -> Vec<RunPlan> {
     candidates.map(|faults| RunPlan { faults, ..plan.clone() }).collect()
 }
 
-/// Returns plans with fewer kinds of requests. Each keeps at least one kind, because an idle cluster reveals little.
+/// Returns plans with fewer kinds of requests. Each keeps at least one kind, because an idle
+/// cluster reveals little.
 fn fewer_request_kinds(plan: &RunPlan) -> Vec<RunPlan> {
     let candidates = smaller_sets::<RequestKind>(&plan.requests).into_iter();
     let candidates = candidates.filter(|requests| !requests.is_empty());
@@ -145,7 +151,8 @@ fn fewer_requests(plan: &RunPlan) -> Vec<RunPlan> {
     candidates.map(|requests| RunPlan { max_requests: requests as usize, ..plan.clone() }).collect()
 }
 
-/// Returns up to four numbers below `number`: `min`, and then the points a half, three quarters and seven eighths of the way from there to `number`.
+/// Returns up to four numbers below `number`: `min`, and then the points a half, three quarters and
+/// seven eighths of the way from there to `number`.
 fn smaller_numbers(number: u64, min: u64) -> Vec<u64> {
     let mut numbers = Vec::new();
     let mut distance = number.saturating_sub(min);
@@ -156,7 +163,8 @@ fn smaller_numbers(number: u64, min: u64) -> Vec<u64> {
     numbers
 }
 
-/// Returns ever larger subsets of `set`: the empty set, then `set` without each half, without each quarter, and so on.
+/// Returns ever larger subsets of `set`: the empty set, then `set` without each half, without each
+/// quarter, and so on.
 fn smaller_sets<T: Copy + Ord>(set: &BTreeSet<T>) -> Vec<BTreeSet<T>> {
     let all: Vec<T> = set.iter().copied().collect();
     let mut sets = Vec::new();

@@ -1,4 +1,5 @@
-//! Slow machines: their disks, links and processors. Unlike injected faults, this slowness lasts for the whole run, including the liveness phase.
+//! Slow machines: their disks, links and processors. Unlike injected faults, this slowness lasts
+//! for the whole run, including the liveness phase.
 
 use std::fmt;
 
@@ -10,14 +11,17 @@ const MAX_FLUSH_US: u64 = 2_000_000;
 const MAX_ROUND_TRIP_US: u64 = 1_000_000;
 /// The least bandwidth, in Mbit/s.
 const MIN_MBITS: u64 = 10;
-/// For the transmission time, each byte of a key or value counts as this many bytes, because simulated values are small.
+/// For the transmission time, each byte of a key or value counts as this many bytes, because
+/// simulated values are small.
 const PAYLOAD_SCALE: u64 = 100;
 /// The largest size of a message without keys and values. Only the bytes beyond it are scaled up.
 const HEADER_BYTES: u64 = 128;
-/// The period of CPU throttling, in µs, as in Linux's cgroups. A throttled process runs only at the start of each period.
+/// The period of CPU throttling, in µs, as in Linux's cgroups. A throttled process runs only at the
+/// start of each period.
 const THROTTLE_PERIOD_US: u64 = 100_000;
 
-/// Selects the slow machines of a run, and defines how slow they are. By default no machine is slow.
+/// Selects the slow machines of a run, and defines how slow they are. By default no machine is
+/// slow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MachineSpeeds {
     /// A bit mask of the slow machines, by machine id.
@@ -42,14 +46,16 @@ impl MachineSpeeds {
         core_parts: 10,
     };
 
-    /// Draws the speeds of a seed. In one seed of four, all or some machines have a slow disk, high latency, low bandwidth, little CPU, or several of these.
+    /// Draws the speeds of a seed. In one seed of four, all or some machines have a slow disk, high
+    /// latency, low bandwidth, little CPU, or several of these.
     pub(super) fn draw(seed: u64) -> MachineSpeeds {
         let mut prng = Prng::new(seed ^ 0x7370_6565);
         if prng.below(4) > 0 {
             return MachineSpeeds::default();
         }
 
-        // One bit for each of the four slow resources. One bit is always set, and each other bit with a chance of one in four.
+        // One bit for each of the four slow resources. One bit is always set, and each other bit
+        // with a chance of one in four.
         let slow_resources = 1 << prng.below(4) | prng.below(16) & prng.below(16);
         let is_slow = |resource: u64| slow_resources >> resource & 1;
         MachineSpeeds {
@@ -78,18 +84,24 @@ impl MachineSpeeds {
         bits.checked_div(self.mbits).unwrap_or(0)
     }
 
-    /// Returns the first time from `now_us` on at which CPU throttling lets the process of `host` run.
+    /// Returns the first time from `now_us` on at which CPU throttling lets the process of `host`
+    /// run.
     pub(super) fn next_unthrottled_us(self, host: usize, now_us: u64) -> u64 {
-        // Each machine's periods have their own phase, so that the machines do not all run at the same time.
+        // Each machine's periods have their own phase, so that the machines do not all run at the
+        // same time.
         let offset_us = (now_us + host as u64 * 37_000) % THROTTLE_PERIOD_US;
         let is_throttled = offset_us >= THROTTLE_PERIOD_US / self.core_parts.max(1);
         if is_throttled { now_us + THROTTLE_PERIOD_US - offset_us } else { now_us }
     }
 
-    /// Returns the factor by which the timeouts of liveness checks are multiplied, so that slow machines have enough time.
+    /// Returns the factor by which the timeouts of liveness checks are multiplied, so that slow
+    /// machines have enough time.
     pub(super) fn timeout_factor(self) -> u64 {
         let is_bandwidth_limited = u64::from(self.mbits > 0);
-        1 + self.flush_us / 100_000 + self.round_trip_us / 100_000 + 4 * is_bandwidth_limited + self.core_parts / 2
+        1 + self.flush_us / 100_000
+            + self.round_trip_us / 100_000
+            + 4 * is_bandwidth_limited
+            + self.core_parts / 2
     }
 }
 

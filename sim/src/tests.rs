@@ -1,11 +1,12 @@
-//! Runs a few fixed seeds in every `make test-all`. They are short enough for a build without optimization. The `sim` program runs many more seeds, for longer.
+//! Runs a few fixed seeds in every `make test-all`. They are short enough for a build without
+//! optimization. The `sim` program runs many more seeds, for longer.
 
 use std::collections::BTreeSet;
 
 use super::plan::{FaultKind, RunPlan};
 use super::shrink::shrink;
 use super::trace::RunTrace;
-use super::{RunOutcome, Seen, RunCounters, run};
+use super::{RunCounters, RunOutcome, Seen, run};
 
 const SEEDS: u64 = 24;
 /// Extra seeds that reach rare situations which the first `SEEDS` seeds miss.
@@ -40,13 +41,17 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
     }
 }
 
-/// Regression seed: after a forced recovery, a member's address in the member list differs from its advertised one, and round trips of a second make gossip suspect it. A copy must still not dial the original at the listed address.
+/// Regression seed: after a forced recovery, a member's address in the member list differs from its
+/// advertised one, and round trips of a second make gossip suspect it. A copy must still not dial
+/// the original at the listed address.
 #[test]
 fn a_copy_that_suspects_another_dials_no_original_at_its_listed_address() {
     assert_eq!(run_silently(RunPlan::draw(1_799_172_000_438, 60_000)).violation, None);
 }
 
-/// Regression seed: a voter changes its address during a forced recovery, and wiped machines must still join. The order of a seed's events shifts with the code, so `scenarios/supervised.rs` also scripts the order in which an `--initial-cluster` is outdated.
+/// Regression seed: a voter changes its address during a forced recovery, and wiped machines must
+/// still join. The order of a seed's events shifts with the code, so `scenarios/supervised.rs` also
+/// scripts the order in which an `--initial-cluster` is outdated.
 #[test]
 fn emptied_servers_join_after_a_voter_has_moved() {
     assert_eq!(run_silently(RunPlan::draw(411_432, 60_000)).violation, None);
@@ -55,7 +60,9 @@ fn emptied_servers_join_after_a_voter_has_moved() {
 #[test]
 fn the_same_seed_gives_the_same_run_and_others_differ() {
     let hashes = |duration_ms| {
-        (0..3).map(|seed| run_silently(RunPlan::draw(seed, duration_ms)).trace_hash).collect::<Vec<_>>()
+        (0..3)
+            .map(|seed| run_silently(RunPlan::draw(seed, duration_ms)).trace_hash)
+            .collect::<Vec<_>>()
     };
     let first = hashes(10_000);
     assert_eq!(first, hashes(10_000));
@@ -76,8 +83,9 @@ fn a_run_that_loses_power_is_shrunk_to_little_else() {
         faults: [FaultKind::PowerLoss, FaultKind::Kill, FaultKind::Loss].into(),
         ..RunPlan::draw(1, 9_600)
     };
-    let loses_power =
-        |plan: &RunPlan| run_silently(plan.clone()).counters.faults[FaultKind::PowerLoss as usize] > 0;
+    let loses_power = |plan: &RunPlan| {
+        run_silently(plan.clone()).counters.faults[FaultKind::PowerLoss as usize] > 0
+    };
     assert!(loses_power(&plan));
     let shrunk = shrink(plan, loses_power).plan;
     assert_eq!(shrunk.faults, BTreeSet::from([FaultKind::PowerLoss]));

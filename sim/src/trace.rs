@@ -6,11 +6,13 @@ use std::fmt;
 /// The most lines that are kept.
 const MAX_LINES: usize = 200;
 
-/// The trace of a run. Two runs of a seed must have the same hash. Different hashes show that the simulation is not deterministic.
+/// The trace of a run. Two runs of a seed must have the same hash. Different hashes show that the
+/// simulation is not deterministic.
 #[derive(Debug)]
 pub struct RunTrace {
     hash: u64,
-    /// True if lines of text are formatted and kept. That takes more time than the simulation itself.
+    /// True if lines of text are formatted and kept. That takes more time than the simulation
+    /// itself.
     keeps_text: bool,
     /// Prints each line as it is added, if set.
     printer: Option<fn(&str)>,

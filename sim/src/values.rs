@@ -17,7 +17,8 @@ pub(super) fn decode_value(bytes: &[u8]) -> WorkloadValue {
     WorkloadValue(bytes.first_chunk().map_or(0, |id| u64::from_le_bytes(*id)))
 }
 
-/// Decodes a key of the linearizability history, such as `k3`. Returns `None` for the keys that transactions and sessions write.
+/// Decodes a key of the linearizability history, such as `k3`. Returns `None` for the keys that
+/// transactions and sessions write.
 pub(super) fn decode_key(bytes: &[u8]) -> Option<WorkloadKey> {
     str::from_utf8(bytes).ok()?.strip_prefix('k')?.parse().ok().map(WorkloadKey)
 }

@@ -17,11 +17,13 @@ pub enum CheckedProperty {
     Monotonicity,
     /// Acknowledged data is on the server's disk, and committed entries are on a majority of disks.
     Durability,
-    /// A server's own log durably holds an entry before the server includes it in a snapshot, stops cleanly after applying it, or applies it as a change of the members or the format.
+    /// A server's own log durably holds an entry before the server includes it in a snapshot, stops
+    /// cleanly after applying it, or applies it as a change of the members or the format.
     LogFirst,
     /// The revision that a member reports to clients never decreases, not even across restarts.
     Revisions,
-    /// No revision is used again after a restore or a forced recovery. If wall clocks are wrong, the revisions after an earlier revision bump are exempt.
+    /// No revision is used again after a restore or a forced recovery. If wall clocks are wrong,
+    /// the revisions after an earlier revision bump are exempt.
     FreshRevisions,
     /// At most one membership change is in progress (§6).
     OneChange,
@@ -31,11 +33,14 @@ pub enum CheckedProperty {
     VotersFloor,
     /// A removed server does not become a member again.
     Removal,
-    /// For members that a tool manages: a reserved member entry is taken only once, a learner votes only after its promotion, and the URL of a removed member cannot rejoin until it is added again.
+    /// For members that a tool manages: a reserved member entry is taken only once, a learner votes
+    /// only after its promotion, and the URL of a removed member cannot rejoin until it is added
+    /// again.
     ManagedMembers,
     /// One bootstrap or restore creates only one cluster that acknowledges writes.
     OneCluster,
-    /// After a forced recovery, a member of the old cluster stops once it reaches the new cluster. No other member is fenced.
+    /// After a forced recovery, a member of the old cluster stops once it reaches the new cluster.
+    /// No other member is fenced.
     Fencing,
     /// No server deletes the last copy of acknowledged data. Only the operator may do that.
     LastCopy,
@@ -43,27 +48,36 @@ pub enum CheckedProperty {
     Restore,
     /// A server that does not serve reports a remedy, and that remedy works.
     Remedy,
-    /// A `force-new-cluster` flag that was rejected at one start does not take effect at a later start.
+    /// A `force-new-cluster` flag that was rejected at one start does not take effect at a later
+    /// start.
     RejectedForce,
-    /// Once all steps of an unattended procedure are done, a cluster serves without further help from the operator.
+    /// Once all steps of an unattended procedure are done, a cluster serves without further help
+    /// from the operator.
     Completion,
     /// Recovery succeeds if the data directory is intact, and reports corruption otherwise.
     Recovery,
-    /// Servers detect the corruption that exists, and report none that does not. No server discards its data unless a majority can do without it.
+    /// Servers detect the corruption that exists, and report none that does not. No server discards
+    /// its data unless a majority can do without it.
     Healing,
     /// Each response agrees with the model of the store.
     Responses,
     /// Each call ends exactly once, and then holds no budget, watcher, timer or history.
     Calls,
-    /// A watch gets its events in order, exactly once and in whole revisions, or is notified that they were compacted. This also holds if it resumes below the compacted revision, or gets the progress response of a stopping member.
+    /// A watch gets its events in order, exactly once and in whole revisions, or is notified that
+    /// they were compacted. This also holds if it resumes below the compacted revision, or gets the
+    /// progress response of a stopping member.
     Watches,
-    /// A snapshot has exactly the keys and the history of its revisions, whatever is written and compacted while it is taken.
+    /// A snapshot has exactly the keys and the history of its revisions, whatever is written and
+    /// compacted while it is taken.
     Views,
     /// A lease lives for its TTL after each renewal, and ends once it is abandoned.
     Leases,
-    /// A lock has one holder at a time, and passes to the next candidate. The server releases a lock if all lock calls of its holder ended without delivering the grant, and never withdraws a grant that was delivered.
+    /// A lock has one holder at a time, and passes to the next candidate. The server releases a
+    /// lock if all lock calls of its holder ended without delivering the grant, and never withdraws
+    /// a grant that was delivered.
     Locks,
-    /// The used bytes of each prefix quota equal the size of its keys. No accepted write exceeds a quota, and no rejected write would have fitted.
+    /// The used bytes of each prefix quota equal the size of its keys. No accepted write exceeds a
+    /// quota, and no rejected write would have fitted.
     Quotas,
     /// Nothing is read or written without permission, and no caller with permission is rejected.
     Access,
@@ -73,7 +87,8 @@ pub enum CheckedProperty {
     Liveness,
     /// A voter that keeps reporting that it is ready also serves requests.
     Serving,
-    /// When the leader fails, calls on the surviving members do not fail with it, and those members learn the outcome of their writes.
+    /// When the leader fails, calls on the surviving members do not fail with it, and those members
+    /// learn the outcome of their writes.
     Failover,
     /// Gossip reports connected members as alive, and failed members as dead (SWIM §3).
     Membership,

@@ -1,18 +1,26 @@
-//! The client workload: simulated clients send requests to random members, and record the responses in the history for the linearizability checker.
+//! The client workload: simulated clients send requests to random members, and record the responses
+//! in the history for the linearizability checker.
 //!
 //! ```text
 //!   idle ── picks a request and a member ──> waiting ── response or timeout ──> idle
 //! ```
 //!
-//! Each client has at most one open request. After a request with an unknown outcome, the client continues as a new process of the history, as in Jepsen, because a write may still take effect at any time. Every value is written only once. Requests come in bursts around faults, many of them to the affected machine. The number of requests per run is limited, because the checker could not handle more, and they are spread over the duration of the run.
+//! Each client has at most one open request. After a request with an unknown outcome, the client
+//! continues as a new process of the history, as in Jepsen, because a write may still take effect
+//! at any time. Every value is written only once. Requests come in bursts around faults, many of
+//! them to the affected machine. The number of requests per run is limited, because the checker
+//! could not handle more, and they are spread over the duration of the run.
 
 use std::collections::BTreeMap;
 
-use super::history::{ClientCall, ClientHistory, WorkloadKey, OperationId, CallResult, WorkloadValue};
-use super::plan::{RunPlan, RequestKind};
+use super::history::{
+    CallResult, ClientCall, ClientHistory, OperationId, WorkloadKey, WorkloadValue,
+};
+use super::plan::{RequestKind, RunPlan};
 use mokv::prng::Prng;
 
-/// The shortest and the longest timeout of a client, in µs. Some timeouts are shorter than those of the servers.
+/// The shortest and the longest timeout of a client, in µs. Some timeouts are shorter than those of
+/// the servers.
 const TIMEOUT_RANGE_US: (u64, u64) = (500_000, 8_000_000);
 /// The longest pause between two requests of a client in a burst, in µs.
 const BUSY_PAUSE_US: u64 = 20_000;
@@ -20,9 +28,11 @@ const BUSY_PAUSE_US: u64 = 20_000;
 const IDLE_PAUSE_US: u64 = 20_000_000;
 /// The longest burst, in µs.
 const BURST_US: u64 = 1_500_000;
-/// Requests are spread evenly over the run, but the clients may get this many requests ahead of that schedule.
+/// Requests are spread evenly over the run, but the clients may get this many requests ahead of
+/// that schedule.
 const BURST_BUDGET: u64 = 60;
-/// The number of requests during a procedure of the operator, and the time over which they are spread, in µs.
+/// The number of requests during a procedure of the operator, and the time over which they are
+/// spread, in µs.
 const RESUMED_REQUESTS: usize = 200;
 const RESUMED_US: u64 = 20_000_000;
 
@@ -31,7 +41,8 @@ const RESUMED_US: u64 = 20_000_000;
 pub(super) struct ClientWorkload {
     prng: Prng,
     history: ClientHistory,
-    /// The history from before the operator's first procedure, once a procedure has begun. Only this history can be checked, because later ones span several clusters.
+    /// The history from before the operator's first procedure, once a procedure has begun. Only
+    /// this history can be checked, because later ones span several clusters.
     first_history: Option<ClientHistory>,
     clients: Vec<WorkloadClient>,
     kinds: Vec<RequestKind>,
@@ -58,7 +69,8 @@ struct WorkloadClient {
     process: u32,
     /// The request whose response the client is waiting for.
     waits_for: Option<SimRequestId>,
-    /// The number of steps scheduled so far. Only the latest one is executed, so scheduling a step cancels the previous one.
+    /// The number of steps scheduled so far. Only the latest one is executed, so scheduling a step
+    /// cancels the previous one.
     step_count: u32,
     /// The time at which the client got its last response.
     idle_since_us: u64,
@@ -92,7 +104,8 @@ pub(super) struct OutgoingRequest {
 
 impl ClientWorkload {
     pub(super) fn new(plan: &RunPlan, now_us: u64) -> ClientWorkload {
-        let client = |process| WorkloadClient { process, waits_for: None, step_count: 0, idle_since_us: 0 };
+        let client =
+            |process| WorkloadClient { process, waits_for: None, step_count: 0, idle_since_us: 0 };
         ClientWorkload {
             prng: Prng::new(plan.seed ^ 0x776f_726b),
             history: ClientHistory::new(),
@@ -135,7 +148,9 @@ impl ClientWorkload {
         idle.into_iter().map(|client| self.schedule_step(client, now_us)).collect()
     }
 
-    /// Executes a scheduled step of a client: it times out if it is waiting, and otherwise sends a request to one of `host_count` machines. Returns the time of its next step, that step, and the request if there is one. Returns `None` if the step was replaced.
+    /// Executes a scheduled step of a client: it times out if it is waiting, and otherwise sends a
+    /// request to one of `host_count` machines. Returns the time of its next step, that step, and
+    /// the request if there is one. Returns `None` if the step was replaced.
     pub(super) fn act(
         &mut self,
         step: ClientStep,
@@ -168,10 +183,18 @@ impl ClientWorkload {
         Some((at_us, step, Some(sent)))
     }
 
-    /// Lets another idle client send a request to the same member as `first`, at the same time. Most such requests are writes of the same kind. Returns the time of that client's next step, the step and the request, or `None` if no client is idle or no request is left.
-    pub(super) fn concurrent_write(&mut self, first: &OutgoingRequest, now_us: u64) -> Option<(u64, ClientStep, OutgoingRequest)> {
-        // A client's next call must begin strictly after its last response, or the two would overlap in the history.
-        let is_idle = |client: &WorkloadClient| client.waits_for.is_none() && client.idle_since_us < now_us;
+    /// Lets another idle client send a request to the same member as `first`, at the same time.
+    /// Most such requests are writes of the same kind. Returns the time of that client's next step,
+    /// the step and the request, or `None` if no client is idle or no request is left.
+    pub(super) fn concurrent_write(
+        &mut self,
+        first: &OutgoingRequest,
+        now_us: u64,
+    ) -> Option<(u64, ClientStep, OutgoingRequest)> {
+        // A client's next call must begin strictly after its last response, or the two would
+        // overlap in the history.
+        let is_idle =
+            |client: &WorkloadClient| client.waits_for.is_none() && client.idle_since_us < now_us;
         let client = self.clients.iter().position(is_idle)?;
         if self.history.operations.len() >= self.max_requests {
             return None;
@@ -189,7 +212,13 @@ impl ClientWorkload {
     }
 
     /// Begins `call` for an idle client, and records its invocation in the history.
-    pub(super) fn send(&mut self, client: usize, call: ClientCall, host: usize, now_us: u64) -> OutgoingRequest {
+    pub(super) fn send(
+        &mut self,
+        client: usize,
+        call: ClientCall,
+        host: usize,
+        now_us: u64,
+    ) -> OutgoingRequest {
         let request = self.new_request_id();
         let operation = self.history.invoke(self.clients[client].process, call, now_us);
         self.open.insert(request, OpenOperation { client, operation });
@@ -198,7 +227,8 @@ impl ClientWorkload {
         OutgoingRequest { request, call, value_bytes, host }
     }
 
-    /// Records the response to a request in the history, and returns its client. Returns `None` if no client waits for it, for example after a timeout.
+    /// Records the response to a request in the history, and returns its client. Returns `None` if
+    /// no client waits for it, for example after a timeout.
     pub(super) fn on_response(
         &mut self,
         request: SimRequestId,
@@ -240,16 +270,23 @@ impl ClientWorkload {
     /// Lets the first `clients` clients send requests again, and records these in a new history.
     pub(super) fn resume(&mut self, clients: usize, now_us: u64) {
         self.stop(now_us);
-        self.first_history.get_or_insert(std::mem::replace(&mut self.history, ClientHistory::new()));
+        self.first_history
+            .get_or_insert(std::mem::replace(&mut self.history, ClientHistory::new()));
         self.clients.truncate(clients);
         self.start_us = now_us;
         self.duration_us = RESUMED_US;
         self.max_requests = RESUMED_REQUESTS;
     }
 
-    /// Adds a client that takes no random steps. It sends only the requests that are passed to [`send`](ClientWorkload::send).
+    /// Adds a client that takes no random steps. It sends only the requests that are passed to
+    /// [`send`](ClientWorkload::send).
     pub(super) fn add_client(&mut self) -> usize {
-        self.clients.push(WorkloadClient { process: self.next_process, waits_for: None, step_count: 0, idle_since_us: 0 });
+        self.clients.push(WorkloadClient {
+            process: self.next_process,
+            waits_for: None,
+            step_count: 0,
+            idle_since_us: 0,
+        });
         self.next_process += 1;
         self.clients.len() - 1
     }

@@ -1,4 +1,6 @@
-//! Runs the exhaustive and random state searches of Raft and of cluster bootstrap. They are defined in the `mokv` library, because they need its private state. They run from here to get its optimized build.
+//! Runs the exhaustive and random state searches of Raft and of cluster bootstrap. They are defined
+//! in the `mokv` library, because they need its private state. They run from here to get its
+//! optimized build.
 
 macro_rules! searches {
     ($module:ident = $path:path: $($(#[$attribute:meta])* $name:ident,)*) => {
@@ -38,7 +40,7 @@ searches! {
 }
 
 searches! {
-    founding = mokv::replica::random_foundings:
+    founding = mokv::replica::random_bootstraps:
     listed_servers_bootstrap_one_cluster,
     expected_and_spare_servers_bootstrap_one_cluster,
     restored_and_empty_servers_bootstrap_one_cluster_with_one_state,

@@ -1,4 +1,5 @@
-//! Counts the keys in a backup, so that a save can detect that the file it would replace has many more keys than the new one.
+//! Counts the keys in a backup, so that a save can detect that the file it would replace has many
+//! more keys than the new one.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};
@@ -10,10 +11,11 @@ use super::verified::kind_of;
 use super::{etcd, native};
 use crate::storage::SnapshotPart;
 
-/// Returns the number of keys without a lease at the last revision of a backup. The file does not need a SHA-256.
+/// Returns the number of keys without a lease at the last revision of a backup. The file does not
+/// need a SHA-256.
 ///
-/// Only a 64-bit hash of each key is held, because a scheduled save may have far less memory than its cluster.
-/// `max_memory_bytes` limits the leases and users in a file of etcd.
+/// Only a 64-bit hash of each key is held, because a scheduled save may have far less memory than
+/// its cluster. `max_memory_bytes` limits the leases and users in a file of etcd.
 ///
 /// # Errors
 /// When the file is corrupt, incomplete or not a backup.
@@ -24,7 +26,9 @@ pub fn count_unleased_keys(
 ) -> Result<u64, BackupError> {
     match kind_of(&mut file) {
         BackupFormat::Mokv => count(native::NativeBackupReader::open(file)?),
-        BackupFormat::Etcd => count(etcd::EtcdSnapshotReader::open(file, true, max_memory_bytes, progress)?.0),
+        BackupFormat::Etcd => {
+            count(etcd::EtcdSnapshotReader::open(file, true, max_memory_bytes, progress)?.0)
+        }
     }
 }
 

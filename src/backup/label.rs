@@ -1,4 +1,5 @@
-//! Reads the cluster and the revision of a backup, without verifying the whole file. A save uses them to check what it is about to replace or remove.
+//! Reads the cluster and the revision of a backup, without verifying the whole file. A save uses
+//! them to check what it is about to replace or remove.
 
 use std::io::{Read, Seek};
 
@@ -10,13 +11,15 @@ use super::{etcd, native};
 /// The cluster and revision of a backup in either format.
 #[derive(Debug)]
 pub struct BackupLabel {
-    /// The id of the cluster that the backup was taken from, or `etcd` for a snapshot of etcd, which has no cluster id.
+    /// The id of the cluster that the backup was taken from, or `etcd` for a snapshot of etcd,
+    /// which has no cluster id.
     pub cluster: String,
     /// The revision of the last change.
     pub revision: u64,
     /// False if the file ends without a SHA-256: it is truncated, or from a data directory.
     pub has_hash: bool,
-    /// The last change in a snapshot of etcd. It identifies the history, since the snapshot has no cluster id.
+    /// The last change in a snapshot of etcd. It identifies the history, since the snapshot has no
+    /// cluster id.
     pub(super) last_change: Option<etcd::EtcdLastChange>,
 }
 
@@ -34,7 +37,9 @@ impl BackupLabel {
 
     /// Returns whether another backup is a later state of the same store, or an equal one.
     ///
-    /// An etcd that has lost its data keeps its ids, and may soon pass its old revision. So a later snapshot of etcd must also contain the last change of this one, unless that revision is compacted in it.
+    /// An etcd that has lost its data keeps its ids, and may soon pass its old revision. So a later
+    /// snapshot of etcd must also contain the last change of this one, unless that revision is
+    /// compacted in it.
     ///
     /// # Errors
     /// As for [`read`](BackupLabel::read).

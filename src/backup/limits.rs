@@ -21,13 +21,18 @@ pub struct OversizedKey {
 }
 
 impl OversizedKey {
-    /// Describes a key or value that exceeds mökv's limits. Returns `None` if a store can hold both.
+    /// Describes a key or value that exceeds mökv's limits. Returns `None` if a store can hold
+    /// both.
     #[must_use]
     pub fn of(key: &[u8], value: &[u8]) -> Option<OversizedKey> {
         let key_bytes = key.len();
         let value_bytes = value.len();
         let is_oversized = key_bytes > MAX_KEY_BYTES || value_bytes > MAX_TXN_BYTES;
-        is_oversized.then(|| OversizedKey { displayed_key: display_key(key), key_bytes, value_bytes })
+        is_oversized.then(|| OversizedKey {
+            displayed_key: display_key(key),
+            key_bytes,
+            value_bytes,
+        })
     }
 
     /// Returns the warning for a user who archives this key.
@@ -48,7 +53,8 @@ impl fmt::Display for OversizedKey {
     }
 }
 
-/// The live keys of a history that exceed mökv's limits, each with the revision that wrote it. The map is keyed by hash, because such a key may be megabytes long.
+/// The live keys of a history that exceed mökv's limits, each with the revision that wrote it. The
+/// map is keyed by hash, because such a key may be megabytes long.
 #[derive(Default)]
 pub(super) struct OversizedKeys(BTreeMap<u64, (OversizedKey, u64)>);
 
@@ -56,7 +62,9 @@ impl OversizedKeys {
     /// Adds the next version of the history.
     pub(super) fn add(&mut self, item: &KeyValue) {
         match OversizedKey::of(&item.key, &item.value).filter(|_| item.version > 0) {
-            Some(oversized) => _ = self.0.insert(hash(&item.key), (oversized, item.mod_revision.cast_unsigned())),
+            Some(oversized) => {
+                _ = self.0.insert(hash(&item.key), (oversized, item.mod_revision.cast_unsigned()))
+            }
             None if self.0.is_empty() => {}
             None => _ = self.0.remove(&hash(&item.key)),
         }

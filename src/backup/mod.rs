@@ -7,9 +7,12 @@
 //!     (replay)                       target
 //! ```
 //!
-//! Each source is read as a sequence of snapshot parts, in several passes, so that no value stays in memory. The readers only verify the data. All decisions about limits, memory, history, store format and leases are made in `plan`.
+//! Each source is read as a sequence of snapshot parts, in several passes, so that no value stays
+//! in memory. The readers only verify the data. All decisions about limits, memory, history, store
+//! format and leases are made in `plan`.
 //!
-//! A file here is any `Read + Seek`. Paths, buckets and clocks are handled by `server::backup` and `cli`.
+//! A file here is any `Read + Seek`. Paths, buckets and clocks are handled by `server::backup` and
+//! `cli`.
 
 pub mod archive;
 mod count;
@@ -21,16 +24,16 @@ pub mod native;
 mod pages;
 mod plan;
 mod replay;
+mod scan;
 mod select;
 mod source;
-mod scan;
 #[cfg(test)]
 mod tests;
 pub mod undo;
 mod verified;
 mod writer;
 
-pub use crate::types::{RevisionBump, BumpError, MAX_BUMPED_REVISION};
+pub use crate::types::{BumpError, MAX_BUMPED_REVISION, RevisionBump};
 pub use count::count_unleased_keys;
 pub use error::BackupError;
 pub use etcd::{
@@ -42,7 +45,7 @@ pub use pages::{BackupKeyPage, BackupKeyPager};
 pub use plan::{RestorePlan, RestoreTarget, recommended_memory_bytes};
 pub use replay::EventSource;
 pub use select::{SnapshotParts, load};
-pub use source::{EtcdContents, BackupInspection, BackupFormat, ProgressFn, BackupSummary};
+pub use source::{BackupFormat, BackupInspection, BackupSummary, EtcdContents, ProgressFn};
 pub use verified::{VerifiedBackup, inspect, kind_of};
 pub(crate) use writer::{BackupEncoder, BackupWriter};
 pub use writer::{save, write};

@@ -1,4 +1,5 @@
-//! Reads a backup in mökv's format: a snapshot as on disk (`storage/snapshot`), and then its SHA-256.
+//! Reads a backup in mökv's format: a snapshot as on disk (`storage/snapshot`), and then its
+//! SHA-256.
 //!
 //! A snapshot in a data directory has no SHA-256, and can be restored too.
 
@@ -8,10 +9,10 @@ use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::error::BackupError;
 use super::label::BackupLabel;
-use super::source::{CHUNK_BYTES, PartReader, BackupSummary};
 use super::scan::BackupScan;
+use super::source::{BackupSummary, CHUNK_BYTES, PartReader};
 use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart, SnapshotSummary};
-use crate::types::{StoreFormat, SnapshotSection};
+use crate::types::{SnapshotSection, StoreFormat};
 
 /// Verifies a backup that arrives in chunks of any size.
 pub(crate) struct NativeBackupDecoder {
@@ -31,7 +32,8 @@ impl Default for NativeBackupDecoder {
 }
 
 impl NativeBackupDecoder {
-    /// Adds the next bytes. The caller must first have taken all parts that the earlier bytes completed.
+    /// Adds the next bytes. The caller must first have taken all parts that the earlier bytes
+    /// completed.
     pub(crate) fn feed(&mut self, mut bytes: Vec<u8>) {
         // Pass on only whole blocks, and hold the remainder back: it may be the SHA-256.
         bytes.splice(..0, self.rest.drain(..));
@@ -74,10 +76,16 @@ impl<R: Read + Seek> NativeBackupReader<R> {
             return Err(BackupError::NotABackup);
         }
         file.rewind()?;
-        Ok(NativeBackupReader { file, len_bytes, read_bytes: 0, decoder: NativeBackupDecoder::default() })
+        Ok(NativeBackupReader {
+            file,
+            len_bytes,
+            read_bytes: 0,
+            decoder: NativeBackupDecoder::default(),
+        })
     }
 
-    /// Verifies a file that was just opened, in constant memory. Returns a summary, a hash of the contents, and statistics whose sizes are only estimates.
+    /// Verifies a file that was just opened, in constant memory. Returns a summary, a hash of the
+    /// contents, and statistics whose sizes are only estimates.
     pub(super) fn verify(
         &mut self,
         progress: impl Fn(u64, u64),
@@ -90,7 +98,9 @@ impl<R: Read + Seek> NativeBackupReader<R> {
                     scan.compacted = compacted.map_or(meta.revision, |start| start.revision).0;
                     scan.revision = meta.revision.0;
                 }
-                SnapshotPart::Items(items) => items.iter().for_each(|item| scan.stats.estimate(item)),
+                SnapshotPart::Items(items) => {
+                    items.iter().for_each(|item| scan.stats.estimate(item))
+                }
                 SnapshotPart::Leases(leases) => scan.lease_count += leases.len(),
                 SnapshotPart::Auth(auth) => scan.is_auth_enabled |= auth.is_enabled,
                 SnapshotPart::Section(SnapshotSection::Quotas(_)) => scan.has_quotas = true,

@@ -1,7 +1,8 @@
 //! Lists the keys that a backup has at one revision, in their order and in bounded memory.
 //!
-//! A backup has its versions in the order of their revisions, so each page takes a pass over all of it. A pass
-//! keeps the lowest keys that fit, and the next one begins with the first key that did not.
+//! A backup has its versions in the order of their revisions, so each page takes a pass over all of
+//! it. A pass keeps the lowest keys that fit, and the next one begins with the first key that did
+//! not.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ pub struct BackupKeyPager<'a> {
 /// A page of consecutive keys, with the remaining time of the backup's leases.
 #[derive(Default)]
 pub struct BackupKeyPage {
-    /// The versions by key. Their own `key` field is left empty, to save a second reference to the name.
+    /// The versions by key. Their own `key` field is left empty, to save a second reference to the
+    /// name.
     keys: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
     /// The lowest key that did not fit into this page.
@@ -37,7 +39,8 @@ pub struct BackupKeyPage {
 }
 
 impl<'a> BackupKeyPager<'a> {
-    /// Prepares a listing. `revision` must be readable in the backup. A page with a single key may exceed `max_page_bytes`.
+    /// Prepares a listing. `revision` must be readable in the backup. A page with a single key may
+    /// exceed `max_page_bytes`.
     #[must_use]
     pub fn new(prefix: &'a [u8], revision: u64, max_page_bytes: usize) -> BackupKeyPager<'a> {
         BackupKeyPager { prefix, revision, max_page_bytes, start: Some(Bytes::new()) }
@@ -85,7 +88,8 @@ impl<'a> BackupKeyPager<'a> {
 }
 
 impl BackupKeyPage {
-    /// Applies a put or a delete to the page, and then evicts the highest keys until the page fits into `max_bytes`.
+    /// Applies a put or a delete to the page, and then evicts the highest keys until the page fits
+    /// into `max_bytes`.
     fn add(&mut self, version: &KeyValue, max_bytes: usize) {
         if self.end.as_ref().is_some_and(|end| version.key >= end) {
             return;
@@ -96,8 +100,10 @@ impl BackupKeyPage {
         let replaced = if version.version == 0 {
             self.keys.remove(&version.key)
         } else {
-            // Copy the bytes, because a slice would keep the buffer of its whole snapshot part allocated.
-            let [key, value] = [&version.key, &version.value].map(|bytes| Bytes::copy_from_slice(bytes));
+            // Copy the bytes, because a slice would keep the buffer of its whole snapshot part
+            // allocated.
+            let [key, value] =
+                [&version.key, &version.value].map(|bytes| Bytes::copy_from_slice(bytes));
             self.bytes += bytes_of(&key, version);
             self.keys.insert(key, KeyValue { key: Bytes::new(), value, ..*version })
         };
@@ -112,7 +118,8 @@ impl BackupKeyPage {
         }
     }
 
-    /// Returns the keys in order. A key with a lease comes with the seconds that the lease would have left after a restore, or 0 if the lease had ended before the backup was made.
+    /// Returns the keys in order. A key with a lease comes with the seconds that the lease would
+    /// have left after a restore, or 0 if the lease had ended before the backup was made.
     pub fn into_keys(self) -> impl Iterator<Item = (KeyValue, Option<u64>)> {
         self.keys.into_iter().map(move |(key, version)| {
             let seconds = self.seconds_left.get(&version.lease).copied().unwrap_or(0);

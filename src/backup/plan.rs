@@ -5,12 +5,13 @@
 //! | keys beyond the memory limit | a warning, because only a running server can delete them | rejected |
 //! | store format | that of the file, unless a replayed log needs a later one | the latest |
 //!
-//! As much recent history is kept as fits into memory. None of mökv's limits applies if the target is a file for etcd.
+//! As much recent history is kept as fits into memory. None of mökv's limits applies if the target
+//! is a file for etcd.
 
 use super::error::BackupError;
-use super::source::BackupFormat;
 use super::scan::BackupScan;
-use crate::types::{RevisionBump, StoreFormat, Lease, Revision};
+use super::source::BackupFormat;
+use crate::types::{Lease, Revision, RevisionBump, StoreFormat};
 
 /// The destination of a restore or a conversion: a member, or a file.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +30,12 @@ impl RestoreTarget {
     /// Returns a target without a memory limit, such as a file.
     #[must_use]
     pub fn unlimited(kind: BackupFormat) -> RestoreTarget {
-        RestoreTarget { kind, memory_bytes: usize::MAX, bump: RevisionBump::NONE, skips_oversized: false }
+        RestoreTarget {
+            kind,
+            memory_bytes: usize::MAX,
+            bump: RevisionBump::NONE,
+            skips_oversized: false,
+        }
     }
 
     /// Returns the memory that keys and history may take together.
@@ -53,7 +59,8 @@ pub struct RestorePlan {
     /// True if the source may have versions from before `first` that must be left out.
     pub(super) compacts: bool,
     pub(super) keeps_oversized: bool,
-    /// True if leases get their whole TTL again, and locks lose their claims. That is needed after a replay, because an archive's log records neither renewals nor claims.
+    /// True if leases get their whole TTL again, and locks lose their claims. That is needed after
+    /// a replay, because an archive's log records neither renewals nor claims.
     pub(super) restarts_leases: bool,
 }
 
@@ -73,16 +80,24 @@ pub(super) fn plan(scan: &BackupScan, target: &RestoreTarget) -> Result<RestoreP
         // A bump drops all history.
         _ if last > revision => last,
         BackupFormat::Etcd => compacted,
-        // Drop the history before the last write of a skipped oversized key. Otherwise an earlier value of that key would become its current one.
-        BackupFormat::Mokv => stats.first_revision_within(target.data_budget_bytes()).max(stats.oversized.last_revision()),
+        // Drop the history before the last write of a skipped oversized key. Otherwise an earlier
+        // value of that key would become its current one.
+        BackupFormat::Mokv => stats
+            .first_revision_within(target.data_budget_bytes())
+            .max(stats.oversized.last_revision()),
     };
 
-    // Besides this restore's bump, the file may have an earlier one, to whose revision etcd has compacted. Both need the compacted revision just below the bumped one.
+    // Besides this restore's bump, the file may have an earlier one, to whose revision etcd has
+    // compacted. Both need the compacted revision just below the bumped one.
     let first = first.max(compacted);
     let is_bumped = last > revision || scan.bumped_to == Some(first);
     Ok(RestorePlan {
         warnings,
-        first_revision: if is_bumped { RevisionBump::compacted_at(Revision(first)).0 } else { first },
+        first_revision: if is_bumped {
+            RevisionBump::compacted_at(Revision(first)).0
+        } else {
+            first
+        },
         last_revision: last,
         format: store_format(scan),
         key_count: stats.key_count,
@@ -93,7 +108,8 @@ pub(super) fn plan(scan: &BackupScan, target: &RestoreTarget) -> Result<RestoreP
     })
 }
 
-/// Checks the data against mökv's limits. Returns warnings for what can still be restored, and an error otherwise.
+/// Checks the data against mökv's limits. Returns warnings for what can still be restored, and an
+/// error otherwise.
 fn check_limits(scan: &BackupScan, target: &RestoreTarget) -> Result<Vec<String>, BackupError> {
     let is_from_etcd = scan.format.is_none();
     let mut warnings = Vec::new();
@@ -145,16 +161,19 @@ pub(super) fn min_memory_bytes(scan: &BackupScan) -> usize {
     scan.stats.live_bytes.div_ceil(7) * 8
 }
 
-/// Returns a recommended memory limit if the keys need `min_bytes`. It leaves space for requests, for history, and for twice as many keys.
+/// Returns a recommended memory limit if the keys need `min_bytes`. It leaves space for requests,
+/// for history, and for twice as many keys.
 #[must_use]
 pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
     (2 * min_bytes + (64 << 20)).next_multiple_of(96 << 20)
 }
 
-/// Returns the store format of the restored data. A restore never finalizes an upgrade, because that would prevent a rollback.
+/// Returns the store format of the restored data. A restore never finalizes an upgrade, because
+/// that would prevent a rollback.
 fn store_format(scan: &BackupScan) -> StoreFormat {
     match scan.format {
-        // The cluster may have raised its format after the base backup, so the replayed events may need the later one.
+        // The cluster may have raised its format after the base backup, so the replayed events may
+        // need the later one.
         Some(base) if scan.is_replayed => base.max(StoreFormat::AUTOMATIC),
         Some(base) => base,
         None => StoreFormat::LATEST,

@@ -1,13 +1,15 @@
 //! Continues a base backup with the later revisions from an archive's log.
 //!
-//! The events are appended to the backup's history as versions. The transactions are not executed again, because a single revision can exceed every limit of a request, and can refer to a lease that no longer exists.
+//! The events are appended to the backup's history as versions. The transactions are not executed
+//! again, because a single revision can exceed every limit of a request, and can refer to a lease
+//! that no longer exists.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 
 use super::error::BackupError;
-use super::source::{LEASES_PER_PART, PartReader};
 use super::scan::LiveKeys;
+use super::source::{LEASES_PER_PART, PartReader};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::types::Lease;
@@ -41,13 +43,15 @@ impl EventSource for Cursor<Vec<KeyValue>> {
     }
 }
 
-/// Reads a base backup and the log after it as one sequence of snapshot parts: the header, the log's leases, the rest of the backup, the log's events, and the footer.
+/// Reads a base backup and the log after it as one sequence of snapshot parts: the header, the
+/// log's leases, the rest of the backup, the log's events, and the footer.
 pub(super) struct BackupReplay {
     base: Box<dyn PartReader + Send>,
     changes: Box<dyn EventSource>,
     /// The revision to restore. Later versions are left out.
     last_revision: u64,
-    /// The leases that keys from the log use, sorted by id. They replace the backup's leases with the same id.
+    /// The leases that keys from the log use, sorted by id. They replace the backup's leases with
+    /// the same id.
     leases: Vec<Lease>,
     stage: BackupReplayStage,
 }
@@ -77,7 +81,9 @@ impl BackupReplay {
         }
     }
 
-    /// Creates the leases of the live keys that were written after the first `base_versions` versions, for which the base backup's own leases are valid. `ttls` has the TTLs that the log recorded.
+    /// Creates the leases of the live keys that were written after the first `base_versions`
+    /// versions, for which the base backup's own leases are valid. `ttls` has the TTLs that the log
+    /// recorded.
     ///
     /// Returns the total number of leases, including those of the backup.
     pub(super) fn add_leases(
@@ -96,7 +102,8 @@ impl BackupReplay {
                 continue;
             }
 
-            // If the log has no TTL, keep the backup's lease. If the backup lacks the lease too, it gets the minimum TTL.
+            // If the log has no TTL, keep the backup's lease. If the backup lacks the lease too, it
+            // gets the minimum TTL.
             let logged_ttl_s = ttls.get(&key.lease).copied().unwrap_or(0);
             let is_in_base = !keys.has_missing_lease(key);
             if logged_ttl_s == 0 && is_in_base {
@@ -132,10 +139,14 @@ impl PartReader for BackupReplay {
             // A stage that has no part to return yields `None`, and the loop continues.
             let (mut part, next_stage) = match self.stage {
                 BackupReplayStage::Header => (self.base.next_part()?, BackupReplayStage::Leases(0)),
-                BackupReplayStage::Leases(number) => match self.leases.chunks(LEASES_PER_PART).nth(number) {
-                    Some(leases) => (Some(Leases(leases.to_vec())), BackupReplayStage::Leases(number + 1)),
-                    None => (None, BackupReplayStage::Base),
-                },
+                BackupReplayStage::Leases(number) => {
+                    match self.leases.chunks(LEASES_PER_PART).nth(number) {
+                        Some(leases) => {
+                            (Some(Leases(leases.to_vec())), BackupReplayStage::Leases(number + 1))
+                        }
+                        None => (None, BackupReplayStage::Base),
+                    }
+                }
                 BackupReplayStage::Base => match self.base.next_part()? {
                     Some(Leases(mut leases)) => {
                         // Drop the leases that the log has replaced.
@@ -143,7 +154,8 @@ impl PartReader for BackupReplay {
                         leases.retain(|lease| find(lease.id).is_err());
                         (Some(Leases(leases)), BackupReplayStage::Base)
                     }
-                    // The footer must follow the log's events. The backup is still read to its end, which verifies it.
+                    // The footer must follow the log's events. The backup is still read to its end,
+                    // which verifies it.
                     Some(Footer) => (None, BackupReplayStage::Base),
                     Some(part) => (Some(part), BackupReplayStage::Base),
                     None => (None, BackupReplayStage::Log),

@@ -1,6 +1,8 @@
-//! Scans a backup to measure its live keys, its history, and the memory that both need in a store. A restore is planned from these statistics.
+//! Scans a backup to measure its live keys, its history, and the memory that both need in a store.
+//! A restore is planned from these statistics.
 //!
-//! A scan replays the versions without keeping their values, so it needs memory only for the name of each live key.
+//! A scan replays the versions without keeping their values, so it needs memory only for the name
+//! of each live key.
 
 use hashbrown::HashTable;
 
@@ -12,13 +14,15 @@ use crate::storage::SnapshotPart;
 use crate::store::{StateHash, Version};
 use crate::types::StoreFormat;
 
-/// The memory that a key takes in [`LiveKeys`], not counting its name. It includes the extra space while the table grows.
+/// The memory that a key takes in [`LiveKeys`], not counting its name. It includes the extra space
+/// while the table grows.
 const SCANNED_KEY_BYTES: usize = 160;
 /// The memory of a key in the indexes of a store.
 const INDEXED_KEY_BYTES: usize = 24;
 /// The memory that a store's history needs for each version, in addition to the version itself.
 const EVENT_BYTES: usize = 24;
-/// The minimum growth of the history between two checkpoints, and so the precision with which a restore trims the history.
+/// The minimum growth of the history between two checkpoints, and so the precision with which a
+/// restore trims the history.
 const CHECKPOINT_BYTES: usize = 16 << 10;
 
 /// The results of scanning a backup, from which its restore is planned.
@@ -47,7 +51,8 @@ pub(super) struct BackupScan {
 /// Statistics over all versions in a backup.
 #[derive(Default)]
 pub(super) struct VersionStats {
-    /// The number of live keys, or `None` if the statistics are only an [estimate](VersionStats::estimate).
+    /// The number of live keys, or `None` if the statistics are only an
+    /// [estimate](VersionStats::estimate).
     pub(super) key_count: Option<usize>,
     pub(super) version_count: u64,
     /// The sum of the hashes of all versions that a store can hold.
@@ -56,32 +61,44 @@ pub(super) struct VersionStats {
     pub(super) live_bytes: usize,
     pub(super) max_value_bytes: usize,
     pub(super) oversized: OversizedKeys,
-    /// The oldest revision that a store can keep. Earlier revisions are compacted, or need an oversized version that was later overwritten or deleted.
+    /// The oldest revision that a store can keep. Earlier revisions are compacted, or need an
+    /// oversized version that was later overwritten or deleted.
     first_revision: u64,
     /// The greatest revision that was scanned so far.
     last_revision: u64,
-    /// The memory that the history after `first_revision` needs in a store, in addition to the live keys.
+    /// The memory that the history after `first_revision` needs in a store, in addition to the live
+    /// keys.
     history_bytes: usize,
-    /// Samples of a revision and the value of `history_bytes` after it. They show how much memory a compaction to that revision saves.
+    /// Samples of a revision and the value of `history_bytes` after it. They show how much memory a
+    /// compaction to that revision saves.
     checkpoints: Vec<(u64, usize)>,
 }
 
 impl VersionStats {
-    /// Scans a whole source. Fails if the table of live keys exceeds `max_table_bytes`. Calls `progress` with the number of bytes read so far.
+    /// Scans a whole source. Fails if the table of live keys exceeds `max_table_bytes`. Calls
+    /// `progress` with the number of bytes read so far.
     pub(super) fn measure(
         source: &mut dyn PartReader,
         compacted: u64,
         max_table_bytes: usize,
         progress: impl Fn(u64),
     ) -> Result<(VersionStats, LiveKeys), BackupError> {
-        let mut stats = VersionStats { first_revision: compacted, last_revision: compacted, ..VersionStats::default() };
+        let mut stats = VersionStats {
+            first_revision: compacted,
+            last_revision: compacted,
+            ..VersionStats::default()
+        };
         let mut keys = LiveKeys::default();
 
         source.rewind()?;
         while let Some(part) = source.next_part()? {
             match part {
-                SnapshotPart::Items(items) => items.iter().for_each(|item| stats.add(item, &mut keys)),
-                SnapshotPart::Leases(part) => keys.lease_ids.extend(part.iter().map(|lease| lease.id)),
+                SnapshotPart::Items(items) => {
+                    items.iter().for_each(|item| stats.add(item, &mut keys))
+                }
+                SnapshotPart::Leases(part) => {
+                    keys.lease_ids.extend(part.iter().map(|lease| lease.id))
+                }
                 _ => {}
             }
 
@@ -97,7 +114,8 @@ impl VersionStats {
         Ok((stats, keys))
     }
 
-    /// Adds a version as if it were a live key. This gives an upper bound for the memory of keys and history, without a table of keys.
+    /// Adds a version as if it were a live key. This gives an upper bound for the memory of keys
+    /// and history, without a table of keys.
     pub(super) fn estimate(&mut self, item: &KeyValue) {
         let allocated_bytes = (item.key.len() + item.value.len() + 64) * 5 / 4;
         self.live_bytes += allocated_bytes + INDEXED_KEY_BYTES + EVENT_BYTES;
@@ -107,15 +125,19 @@ impl VersionStats {
     fn add(&mut self, item: &KeyValue, keys: &mut LiveKeys) {
         let revision = item.mod_revision.cast_unsigned();
 
-        // At the start of a new revision, record a checkpoint if the history has grown enough since the last one.
+        // At the start of a new revision, record a checkpoint if the history has grown enough since
+        // the last one.
         if revision > self.last_revision {
-            if self.history_bytes >= self.checkpoints.last().map_or(0, |checkpoint| checkpoint.1) + CHECKPOINT_BYTES {
+            if self.history_bytes
+                >= self.checkpoints.last().map_or(0, |checkpoint| checkpoint.1) + CHECKPOINT_BYTES
+            {
                 self.checkpoints.push((self.last_revision, self.history_bytes));
             }
             self.last_revision = revision;
         }
 
-        // Measure the version as a store would hold it. An oversized version cannot be stored, so it has no size and no hash.
+        // Measure the version as a store would hold it. An oversized version cannot be stored, so
+        // it has no size and no hash.
         let version = fits_limits(item).then(|| Version::from(item));
         let memory_bytes = version.as_ref().map_or(0, Version::memory_bytes);
         let state_hash = version.iter().map(Version::state_hash).sum();
@@ -129,24 +151,29 @@ impl VersionStats {
         let is_delete = item.version == 0;
         let replaced_bytes = keys.add(item, memory_bytes, state_hash);
 
-        // A store cannot hold an oversized version, so the history can only begin once that version is gone.
+        // A store cannot hold an oversized version, so the history can only begin once that version
+        // is gone.
         let replaces_oversized = replaced_bytes == Some(0);
         let deletes_oversized_key = is_delete && version.is_none();
         if replaces_oversized || deletes_oversized_key {
             self.first_revision = self.first_revision.max(revision);
         } else if revision > self.first_revision {
-            // The history keeps the event, the replaced version and, for a delete, the tombstone. A put's own memory is counted later: as a live key, or when it is replaced.
+            // The history keeps the event, the replaced version and, for a delete, the tombstone. A
+            // put's own memory is counted later: as a live key, or when it is replaced.
             let tombstone_bytes = if is_delete { memory_bytes } else { 0 };
             self.history_bytes += EVENT_BYTES + tombstone_bytes + replaced_bytes.unwrap_or(0);
         }
     }
 
-    /// Returns the oldest revision that a store can keep if its live keys and its history must fit into `max_bytes` together.
+    /// Returns the oldest revision that a store can keep if its live keys and its history must fit
+    /// into `max_bytes` together.
     pub(super) fn first_revision_within(&self, max_bytes: usize) -> u64 {
         let excess = self.history_bytes.saturating_sub(max_bytes.saturating_sub(self.live_bytes));
 
-        // Find the first checkpoint at which a compaction frees the excess. If there is none, keep no history.
-        let checkpoint = [(0, 0)].iter().chain(&self.checkpoints).find(|(_, bytes)| *bytes >= excess);
+        // Find the first checkpoint at which a compaction frees the excess. If there is none, keep
+        // no history.
+        let checkpoint =
+            [(0, 0)].iter().chain(&self.checkpoints).find(|(_, bytes)| *bytes >= excess);
         checkpoint.map_or(self.last_revision, |chosen| chosen.0).max(self.first_revision)
     }
 }
@@ -188,15 +215,23 @@ impl LiveKeys {
         Ok(keys)
     }
 
-    /// Applies the next put or delete. Returns the memory of the version that it replaces, or `None` if the key did not exist.
-    fn add(&mut self, item: &KeyValue, memory_bytes: usize, state_hash: StateHash) -> Option<usize> {
+    /// Applies the next put or delete. Returns the memory of the version that it replaces, or
+    /// `None` if the key did not exist.
+    fn add(
+        &mut self,
+        item: &KeyValue,
+        memory_bytes: usize,
+        state_hash: StateHash,
+    ) -> Option<usize> {
         let hashed = hash(&item.key);
         let entry_bytes = item.key.len() + SCANNED_KEY_BYTES;
 
         // Remove the previous version, and keep its allocated name for reuse.
         let old = self.table.find_entry(hashed, |live| *live.key == *item.key).ok();
-        let (key, old_bytes) =
-            old.map(|entry| entry.remove().0).map(|removed| (removed.key, removed.memory_bytes)).unzip();
+        let (key, old_bytes) = old
+            .map(|entry| entry.remove().0)
+            .map(|removed| (removed.key, removed.memory_bytes))
+            .unzip();
         if key.is_some() {
             self.table_bytes -= entry_bytes;
         }
@@ -205,8 +240,13 @@ impl LiveKeys {
 
         if item.version != 0 {
             let key = key.unwrap_or_else(|| item.key[..].into());
-            let new =
-                LiveKey { key, position: self.version_count, lease: item.lease, state_hash, memory_bytes };
+            let new = LiveKey {
+                key,
+                position: self.version_count,
+                lease: item.lease,
+                state_hash,
+                memory_bytes,
+            };
             self.table.insert_unique(hashed, new, |live| hash(&live.key));
             self.table_bytes += entry_bytes;
         }

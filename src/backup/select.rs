@@ -1,29 +1,33 @@
-//! Executes a restore plan: returns the snapshot parts of a source, compacted to the plan's first revision F.
+//! Executes a restore plan: returns the snapshot parts of a source, compacted to the plan's first
+//! revision F.
 //!
 //! ```text
 //!   one pass up to F   finds the version of each key that is live at F
 //!   the last pass      returns those, and all changes from F on
 //! ```
 //!
-//! A store assumes that each loaded version from before F is a live key, and never trims it. So deletes and overwritten versions from before F must be filtered out here.
+//! A store assumes that each loaded version from before F is a live key, and never trims it. So
+//! deletes and overwritten versions from before F must be filtered out here.
 
 use super::error::BackupError;
 use super::limits::fits_limits;
 use super::plan::RestorePlan;
-use super::source::PartReader;
 use super::scan::LiveKeys;
+use super::source::PartReader;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::Store;
-use crate::types::{StoreFormat, HistoryStart, Revision};
+use crate::types::{HistoryStart, Revision, StoreFormat};
 
-/// An iterator over the parts of a snapshot, from its header to its footer. The caller must read it to the end, because an error may still follow the footer.
+/// An iterator over the parts of a snapshot, from its header to its footer. The caller must read it
+/// to the end, because an error may still follow the footer.
 pub type SnapshotParts = Box<dyn Iterator<Item = Result<SnapshotPart, BackupError>> + Send>;
 
 struct PartSelector {
     source: Box<dyn PartReader + Send>,
     plan: RestorePlan,
-    /// The positions in the source of the versions that are live at the plan's first revision and were not read yet. They are in descending order, so the next one is last.
+    /// The positions in the source of the versions that are live at the plan's first revision and
+    /// were not read yet. They are in descending order, so the next one is last.
     live: Vec<u64>,
     position: u64,
 }
@@ -36,7 +40,9 @@ pub(super) fn select(
 ) -> Result<SnapshotParts, BackupError> {
     let mut live = Vec::new();
     if plan.compacts {
-        live.extend(LiveKeys::at(&mut *source, plan.first_revision)?.iter().map(|key| key.position));
+        live.extend(
+            LiveKeys::at(&mut *source, plan.first_revision)?.iter().map(|key| key.position),
+        );
         live.sort_unstable_by(|one, other| other.cmp(one));
     }
     source.rewind()?;
@@ -50,12 +56,20 @@ pub(super) fn select(
 
 impl PartSelector {
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
-        let RestorePlan { first_revision: first, last_revision: last, format, compacts, restarts_leases, .. } = self.plan;
+        let RestorePlan {
+            first_revision: first,
+            last_revision: last,
+            format,
+            compacts,
+            restarts_leases,
+            ..
+        } = self.plan;
         while let Some(mut part) = self.source.next_part()? {
             match &mut part {
                 SnapshotPart::Header { meta, compacted, keys, .. } => {
                     let start = HistoryStart { format, revision: Revision(first) };
-                    // The first store format has no history, so its header has no separate compacted revision.
+                    // The first store format has no history, so its header has no separate
+                    // compacted revision.
                     *compacted = (format > StoreFormat::FIRST).then_some(start);
                     meta.revision = Revision(last);
                     *keys = self.plan.key_count.unwrap_or(*keys);
@@ -65,7 +79,9 @@ impl PartSelector {
                     leases.iter_mut().for_each(|lease| lease.left_ms = None);
                 }
                 SnapshotPart::Claims(_) if restarts_leases => continue,
-                SnapshotPart::Footer if !self.live.is_empty() => return Err(BackupError::FileChanged),
+                SnapshotPart::Footer if !self.live.is_empty() => {
+                    return Err(BackupError::FileChanged);
+                }
                 _ => {}
             }
             return Ok(Some(part));
@@ -73,9 +89,11 @@ impl PartSelector {
         Ok(None)
     }
 
-    /// Removes the versions that the plan does not keep. Fails if a version contradicts the earlier scan, which means that the file has changed since.
+    /// Removes the versions that the plan does not keep. Fails if a version contradicts the earlier
+    /// scan, which means that the file has changed since.
     fn compact(&mut self, items: &mut Vec<KeyValue>) -> Result<(), BackupError> {
-        let RestorePlan { first_revision: first, last_revision: last, keeps_oversized, .. } = self.plan;
+        let RestorePlan { first_revision: first, last_revision: last, keeps_oversized, .. } =
+            self.plan;
         let mut matches_scan = true;
         items.retain(|item| {
             self.position += 1;
@@ -98,7 +116,9 @@ pub fn load(parts: SnapshotParts) -> Result<Store, BackupError> {
     let mut store = Store::new(0, false, usize::MAX);
     for part in parts {
         match part? {
-            SnapshotPart::Header { meta, compacted, .. } => store.begin_load(meta.revision, compacted),
+            SnapshotPart::Header { meta, compacted, .. } => {
+                store.begin_load(meta.revision, compacted)
+            }
             SnapshotPart::Items(items) => store.load(&items),
             SnapshotPart::Leases(leases) => store.load_leases(&leases),
             SnapshotPart::Auth(part) => store.load_auth(part),

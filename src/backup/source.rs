@@ -1,4 +1,5 @@
-//! Defines the traits and summary types that all sources of a restore share: files of mökv, files of etcd, and archives.
+//! Defines the traits and summary types that all sources of a restore share: files of mökv, files
+//! of etcd, and archives.
 
 use std::fmt;
 
@@ -13,7 +14,8 @@ pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 /// The maximum number of leases in one snapshot part.
 pub(super) const LEASES_PER_PART: usize = 8 << 10;
 
-/// A progress callback. Its arguments are the name of the current stage, the bytes read so far, and the total bytes.
+/// A progress callback. Its arguments are the name of the current stage, the bytes read so far, and
+/// the total bytes.
 pub trait ProgressFn: Fn(&'static str, u64, u64) + Send + 'static {}
 impl<F: Fn(&'static str, u64, u64) + Send + 'static> ProgressFn for F {}
 
@@ -31,7 +33,8 @@ pub(super) trait PartReader {
     /// Begins a new pass, whose first part is the header.
     fn rewind(&mut self) -> Result<(), BackupError>;
 
-    /// Returns the next part, or `None` after the footer. The data of a pass is only verified once `None` was returned.
+    /// Returns the next part, or `None` after the footer. The data of a pass is only verified once
+    /// `None` was returned.
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError>;
 
     /// Returns the number of bytes that this pass has read.
@@ -60,7 +63,8 @@ pub struct BackupSummary {
     pub versions: u64,
     /// The size of the file without its SHA-256.
     pub bytes: u64,
-    /// The id of the cluster that the backup was taken from, or `etcd` for a snapshot of etcd, which has no cluster id.
+    /// The id of the cluster that the backup was taken from, or `etcd` for a snapshot of etcd,
+    /// which has no cluster id.
     pub cluster: String,
     /// The contents of a snapshot of etcd.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,5 @@
-//! Tests the outcome of a restore for each kind of source, from the bytes of a file to a loaded store.
+//! Tests the outcome of a restore for each kind of source, from the bytes of a file to a loaded
+//! store.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -8,19 +9,21 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::Store;
 use crate::types::{
-    AuthSnapshotPart, ClusterId, Command, StoreFormat, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
-    Revision, AuthRole, SnapshotMeta,
+    AuthRole, AuthSnapshotPart, ClusterId, Command, HistoryStart, Lease, MAX_KEY_BYTES,
+    MAX_TXN_BYTES, Revision, SnapshotMeta, StoreFormat,
 };
 
 const LEASE: Lease = Lease { id: 7, ttl_s: 600, left_ms: Some(20_000) };
 
-/// The number of trailing versions that come from an archive's log, or `None` if the source is a plain file.
+/// The number of trailing versions that come from an archive's log, or `None` if the source is a
+/// plain file.
 type Logged = Option<usize>;
 const FILE_BASE_LOG: [Logged; 3] = [None, Some(0), Some(2)];
 
 fn quiet(_: &'static str, _: u64, _: u64) {}
 
-/// Returns a history that starts at revision 2, given the key and the value size of each write. Size 0 is a delete.
+/// Returns a history that starts at revision 2, given the key and the value size of each write.
+/// Size 0 is a delete.
 fn history(writes: &[(&str, usize)]) -> Vec<KeyValue> {
     let version = |(mod_revision, (key, bytes)): (i64, &(&str, usize))| KeyValue {
         key: key.to_string().into(),
@@ -33,7 +36,12 @@ fn history(writes: &[(&str, usize)]) -> Vec<KeyValue> {
     (2..).zip(writes).map(version).collect()
 }
 
-fn file(kind: BackupFormat, format: u8, other: SnapshotPart, items: &[KeyValue]) -> Cursor<Vec<u8>> {
+fn file(
+    kind: BackupFormat,
+    format: u8,
+    other: SnapshotPart,
+    items: &[KeyValue],
+) -> Cursor<Vec<u8>> {
     let meta = SnapshotMeta { revision: Revision(items.len() as u64 + 1), ..Default::default() };
     let start = HistoryStart { format: StoreFormat(format), revision: Revision(0) };
     let compacted = (format > 0).then_some(start);
@@ -74,7 +82,8 @@ fn store_of(backup: VerifiedBackup) -> Store {
 }
 
 fn for_etcd(backup: VerifiedBackup) -> Cursor<Vec<u8>> {
-    let (plan, parts) = backup.restore(&RestoreTarget::unlimited(BackupFormat::Etcd), quiet).expect("no limit");
+    let (plan, parts) =
+        backup.restore(&RestoreTarget::unlimited(BackupFormat::Etcd), quiet).expect("no limit");
     assert!(plan.warnings.is_empty(), "{plan:?}");
     bytes_of(parts, BackupFormat::Etcd)
 }
@@ -110,8 +119,8 @@ fn files_bases_and_logs_follow_one_plan() {
         (bumped(MAX_BUMPED_REVISION, usize::MAX), "refused", "refused"),
     ] {
         for logged in FILE_BASE_LOG {
-            let found =
-                [BackupFormat::Mokv, BackupFormat::Etcd].map(|it| outcome(source(it, logged, &items), &target));
+            let found = [BackupFormat::Mokv, BackupFormat::Etcd]
+                .map(|it| outcome(source(it, logged, &items), &target));
             assert_eq!(found, [from_mokv, from_etcd], "{target:?} {logged:?}");
         }
     }
@@ -172,7 +181,8 @@ fn a_replayed_key_has_a_lease_with_the_last_known_ttl() {
 fn a_revision_in_the_history_of_a_base_has_its_keys_and_leases_for_them() {
     let mut items = history(&[("a", 1), ("b", 1), ("a", 0), ("c", 1)]);
     items[0].lease = 8;
-    let at_3 = |base: VerifiedBackup| base.replay(Cursor::new(Vec::new()), 3, &BTreeMap::new(), &quiet);
+    let at_3 =
+        |base: VerifiedBackup| base.replay(Cursor::new(Vec::new()), 3, &BTreeMap::new(), &quiet);
     let expected = store_of(source(BackupFormat::Mokv, None, &items[..2])).state_hash();
     for kind in [BackupFormat::Mokv, BackupFormat::Etcd] {
         let store = store_of(at_3(source(kind, None, &items)).expect("it is kept"));
@@ -198,12 +208,17 @@ fn a_watch_may_start_at_a_bumped_revision_also_after_a_backup_in_either_format()
         let mut file = Vec::new();
         save(&mut bumped, ClusterId(1), SnapshotMeta::default(), kind, &mut file).unwrap();
         let backup = open(Cursor::new(file));
-        assert_eq!(backup.bump_after_etcdutl(u64::MAX), RevisionBump::NONE, "etcdutl has not bumped it");
+        assert_eq!(
+            backup.bump_after_etcdutl(u64::MAX),
+            RevisionBump::NONE,
+            "etcdutl has not bumped it"
+        );
 
         let mut store = store_of(backup);
         assert_eq!((store.len(), store.first_event().0, store.revision().0), (1, 500, 500));
 
-        // The bumped revision has no deletes, so a watch can still start there after a compaction to it.
+        // The bumped revision has no deletes, so a watch can still start there after a compaction
+        // to it.
         store.replay(Command::Compact(store.revision()));
         store.discard_trailing_deletes();
         assert_eq!((store.compacted().0, store.first_event().0), (500, 500));
@@ -238,7 +253,8 @@ fn oversized_keys_matter_only_to_mokv() {
 #[test]
 fn the_limits_of_roles_matter_only_to_mokv() {
     let roles = vec![AuthRole { name: "r".repeat(1000), permissions: Vec::new() }];
-    let auth = SnapshotPart::Auth(AuthSnapshotPart { roles, revision: 2, ..AuthSnapshotPart::default() });
+    let auth =
+        SnapshotPart::Auth(AuthSnapshotPart { roles, revision: 2, ..AuthSnapshotPart::default() });
     let file = file(BackupFormat::Etcd, 3, auth, &history(&[("a", 1)]));
     assert_eq!(outcome(open(file.clone()), &member(usize::MAX)), "refused");
     assert!(for_etcd(open(file.clone())) == file);
@@ -252,7 +268,11 @@ fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
         let compacted = Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(6) });
         let parts = [
             SnapshotPart::Header { cluster: ClusterId(1), meta, compacted, keys: 0 },
-            SnapshotPart::Auth(AuthSnapshotPart { is_enabled, revision: 1, ..AuthSnapshotPart::default() }),
+            SnapshotPart::Auth(AuthSnapshotPart {
+                is_enabled,
+                revision: 1,
+                ..AuthSnapshotPart::default()
+            }),
             SnapshotPart::Leases(vec![Lease { id: lease, ..LEASE }]),
             SnapshotPart::Items(kept.iter().map(|at| items[*at].clone()).collect()),
             SnapshotPart::Footer,
@@ -271,7 +291,8 @@ fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
     assert_ne!(origin(&[2, 3, 5], false, 7, 2), compacted);
 }
 
-/// Lists a backup at a revision. Returns each key with the seconds left on its lease, and the number of pages.
+/// Lists a backup at a revision. Returns each key with the seconds left on its lease, and the
+/// number of pages.
 fn listed(
     backup: &mut VerifiedBackup,
     revision: u64,
@@ -295,7 +316,9 @@ fn pages_of_any_size_have_the_keys_of_each_revision_in_order() {
     let writes = Vec::from_iter((0..60).map(|_| (names[draw(names.len())], 200 * draw(4))));
     let items = history(&writes);
 
-    for (kind, logged) in [(BackupFormat::Mokv, None), (BackupFormat::Etcd, None), (BackupFormat::Mokv, Some(20))] {
+    for (kind, logged) in
+        [(BackupFormat::Mokv, None), (BackupFormat::Etcd, None), (BackupFormat::Mokv, Some(20))]
+    {
         let mut backup = source(kind, logged, &items);
         let mut model = BTreeMap::new();
         for item in &items {

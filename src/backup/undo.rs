@@ -6,7 +6,9 @@
 //!          prior version        version at the end     present version
 //! ```
 //!
-//! A key gets its prior version back, unless it was written after the range. Without `until`, the range extends to the present, and only deletes are undone. A key that already equals its prior version needs no step, so a repeated undo does only the remaining work.
+//! A key gets its prior version back, unless it was written after the range. Without `until`, the
+//! range extends to the present, and only deletes are undone. A key that already equals its prior
+//! version needs no step, so a repeated undo does only the remaining work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,11 +61,14 @@ pub struct PriorVersion {
     pub lease: i64,
 }
 
-/// Collects the versions of the keys that may have changed in the undo range. For each key, the caller must first add the changes in the range, then the version before the range, and then the present version.
+/// Collects the versions of the keys that may have changed in the undo range. For each key, the
+/// caller must first add the changes in the range, then the version before the range, and then the
+/// present version.
 pub struct UndoScan {
     /// The revisions to undo.
     pub range: UndoRange,
-    /// True if the caller adds every change in the range. Keys without such a change then need no entry.
+    /// True if the caller adds every change in the range. Keys without such a change then need no
+    /// entry.
     has_changes: bool,
     keys: BTreeMap<Bytes, UndoKeyState>,
     bytes: usize,
@@ -73,7 +78,8 @@ pub struct UndoScan {
 #[derive(Default)]
 struct UndoKeyState {
     before: Option<PriorVersion>,
-    /// The revision of the key's version at the end of the undo range, or 0 if its last change there was a delete.
+    /// The revision of the key's version at the end of the undo range, or 0 if its last change
+    /// there was a delete.
     range_end_revision: u64,
     is_changed_later: bool,
     present: Option<PresentVersion>,
@@ -131,29 +137,35 @@ impl UndoScan {
     /// Adds a change from after the base revision, either within the undo range or later.
     pub fn add_change(&mut self, change: KeyChange<'_>) -> Result<(), UndoTooLarge> {
         if self.range.until.is_none_or(|until| change.revision <= until) {
-            self.entry(change.key)?.range_end_revision = if change.value.is_none() { 0 } else { change.revision };
+            self.entry(change.key)?.range_end_revision =
+                if change.value.is_none() { 0 } else { change.revision };
         } else if let Some(key) = self.keys.get_mut(change.key) {
             key.is_changed_later = true;
         }
         Ok(())
     }
 
-    /// Adds a version from at or before the base revision. It replaces the one that was added for the key earlier.
+    /// Adds a version from at or before the base revision. It replaces the one that was added for
+    /// the key earlier.
     pub fn add_before(&mut self, version: KeyChange<'_>) -> Result<(), UndoTooLarge> {
         if !self.is_relevant(version.key) {
             return Ok(());
         }
         // Copy the value, because a slice would keep the buffer of its whole response allocated.
         let KeyChange { revision, lease, .. } = version;
-        let before =
-            version.value.map(|value| PriorVersion { value: Bytes::copy_from_slice(value), revision, lease });
+        let before = version.value.map(|value| PriorVersion {
+            value: Bytes::copy_from_slice(value),
+            revision,
+            lease,
+        });
         self.bytes += before.as_ref().map_or(0, |prior| prior.value.len());
         let replaced = std::mem::replace(&mut self.entry(version.key)?.before, before);
         self.bytes -= replaced.map_or(0, |prior| prior.value.len());
         Ok(())
     }
 
-    /// Adds the key's current version in the cluster. It replaces the one that was added for the key earlier.
+    /// Adds the key's current version in the cluster. It replaces the one that was added for the
+    /// key earlier.
     pub fn add_present(&mut self, version: KeyChange<'_>) -> Result<(), UndoTooLarge> {
         if self.is_relevant(version.key) {
             let key = self.entry(version.key)?;
@@ -172,29 +184,37 @@ impl UndoScan {
         self.has_changes && self.keys.is_empty()
     }
 
-    /// Returns the lowest and the highest key that changed in the undo range, if those changes are known.
+    /// Returns the lowest and the highest key that changed in the undo range, if those changes are
+    /// known.
     pub fn bounds(&self) -> Option<(&Bytes, &Bytes)> {
         self.keys.keys().next().zip(self.keys.keys().next_back()).filter(|_| self.has_changes)
     }
 
-    /// Returns the leases of the versions that may be written back. The caller checks which of them have ended, for [`plan`](Self::plan).
+    /// Returns the leases of the versions that may be written back. The caller checks which of them
+    /// have ended, for [`plan`](Self::plan).
     pub fn leases(&self) -> BTreeSet<i64> {
         let changed = self.keys.values().filter(|key| !key.is_as_before(false));
         changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
     }
 
-    /// Returns the steps in the order of their keys. `ended_leases` has the ids of the leases that no longer exist.
+    /// Returns the steps in the order of their keys. `ended_leases` has the ids of the leases that
+    /// no longer exist.
     pub fn plan(self, ended_leases: &BTreeSet<i64>, policy: UndoPolicy) -> Vec<UndoStep> {
         let step = |(name, key): (Bytes, UndoKeyState)| {
-            if key.is_as_before(key.before.as_ref().is_some_and(|prior| ended_leases.contains(&prior.lease))) {
+            if key.is_as_before(
+                key.before.as_ref().is_some_and(|prior| ended_leases.contains(&prior.lease)),
+            ) {
                 return None;
             }
 
             let expected_revision = key.present.map_or(0, |present| present.revision);
             let is_written_later = match self.range.until {
                 None => key.present.is_some(),
-                // Compare for equality, which also works if the changes come from before a restore, so that the cluster's revisions differ from theirs.
-                Some(_) if self.has_changes => key.is_changed_later || expected_revision != key.range_end_revision,
+                // Compare for equality, which also works if the changes come from before a restore,
+                // so that the cluster's revisions differ from theirs.
+                Some(_) if self.has_changes => {
+                    key.is_changed_later || expected_revision != key.range_end_revision
+                }
                 Some(until) => key.is_changed_later || expected_revision > until,
             };
 
@@ -209,7 +229,8 @@ impl UndoScan {
                 key.present.is_none_or(|present| before.value.len() > present.value_bytes)
             });
 
-            let mut step = UndoStep { action, key: name, before: key.before, expected_revision, grows };
+            let mut step =
+                UndoStep { action, key: name, before: key.before, expected_revision, grows };
             step.apply_ended_leases(ended_leases, policy);
             Some(step)
         };
@@ -233,7 +254,8 @@ impl UndoScan {
 }
 
 impl UndoKeyState {
-    /// Returns true if the key equals its version before the undo range. A different lease is ignored if the old one has ended.
+    /// Returns true if the key equals its version before the undo range. A different lease is
+    /// ignored if the old one has ended.
     fn is_as_before(&self, has_lease_ended: bool) -> bool {
         match (&self.before, self.present) {
             (Some(before), Some(current)) => {
@@ -254,10 +276,14 @@ impl UndoAction {
 impl UndoStep {
     /// Returns the lease that the write needs, if any.
     pub fn lease(&self) -> Option<i64> {
-        self.before.as_ref().map(|prior| prior.lease).filter(|id| *id != 0 && self.action.is_write())
+        self.before
+            .as_ref()
+            .map(|prior| prior.lease)
+            .filter(|id| *id != 0 && self.action.is_write())
     }
 
-    /// If the write needs a lease in `ended_leases`, skips the key, or removes the lease if the policy allows that.
+    /// If the write needs a lease in `ended_leases`, skips the key, or removes the lease if the
+    /// policy allows that.
     pub fn apply_ended_leases(&mut self, ended_leases: &BTreeSet<i64>, policy: UndoPolicy) {
         if self.lease().is_some_and(|id| ended_leases.contains(&id)) {
             match &mut self.before {
@@ -281,7 +307,8 @@ mod tests {
     const ENDED: i64 = 9;
     const OVERWRITE: UndoPolicy = UndoPolicy { overwrite: true, drop_ended_leases: false };
 
-    /// Parses `REVISION=VALUE`, with `!` for the ended lease and `+` for another. No value is a delete.
+    /// Parses `REVISION=VALUE`, with `!` for the ended lease and `+` for another. No value is a
+    /// delete.
     fn version(text: &str) -> KeyChange<'_> {
         let (revision, value) = text.split_once('=').expect("it has a revision");
         KeyChange {
@@ -293,7 +320,12 @@ mod tests {
     }
 
     /// Returns the step for a key with this history, for the base revision 10.
-    fn step(history: &str, until: Option<u64>, has_changes: bool, policy: UndoPolicy) -> Option<UndoStep> {
+    fn step(
+        history: &str,
+        until: Option<u64>,
+        has_changes: bool,
+        policy: UndoPolicy,
+    ) -> Option<UndoStep> {
         let mut scan =
             UndoScan::new(UndoRange { base: 10, until, timeline: None }, has_changes, usize::MAX);
         let versions = Vec::from_iter(history.split(' ').map(version));
@@ -307,7 +339,8 @@ mod tests {
 
     #[test]
     fn a_key_is_reverted_unless_it_was_written_later() {
-        // Each row has a history and four expected actions: without `until`; with `until` 20; the same from an older backup, without the changes; and with `until` 20 and `--overwrite`.
+        // Each row has a history and four expected actions: without `until`; with `until` 20; the
+        // same from an older backup, without the changes; and with `until` 20 and `--overwrite`.
         let skip = Some(SkipWritten);
         let ended = Some(SkipLeaseEnded);
         for (history, expected_revision) in [
@@ -341,7 +374,10 @@ mod tests {
         for (history, revision, lease) in [("5=a+ 15=b", 15, 1), ("5=a! 15=", 0, 0)] {
             let step = step(history, None, true, policy).expect("it differs");
             let before = step.before.expect("it is a put");
-            assert_eq!((step.expected_revision, before.value, before.lease), (revision, "a".into(), lease));
+            assert_eq!(
+                (step.expected_revision, before.value, before.lease),
+                (revision, "a".into(), lease)
+            );
         }
     }
 

@@ -1,4 +1,5 @@
-//! Verifies a backup in either format, and restores it in three steps: scan the contents, plan what to keep, and select those parts.
+//! Verifies a backup in either format, and restores it in three steps: scan the contents, plan what
+//! to keep, and select those parts.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek};
@@ -6,16 +7,18 @@ use std::io::{Read, Seek};
 use super::error::BackupError;
 use super::limits::display_key;
 use super::plan::{RestorePlan, RestoreTarget, min_memory_bytes, plan};
-use super::replay::{EventSource, BackupReplay};
+use super::replay::{BackupReplay, EventSource};
+use super::scan::{BackupScan, VersionStats};
 use super::select::{SnapshotParts, select};
-use super::source::{EtcdContents, BackupInspection, BackupFormat, PartReader, ProgressFn, BackupSummary};
-use super::scan::{VersionStats, BackupScan};
+use super::source::{
+    BackupFormat, BackupInspection, BackupSummary, EtcdContents, PartReader, ProgressFn,
+};
 use super::{etcd, native};
 use crate::prng::Prng;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::StateHash;
-use crate::types::{RevisionBump, Revision};
+use crate::types::{Revision, RevisionBump};
 
 /// A backup whose checksums were verified, and which can be read again for a restore.
 pub struct VerifiedBackup {
@@ -25,16 +28,19 @@ pub struct VerifiedBackup {
     pub warnings: Vec<String>,
     /// A hash of the contents.
     hash: u64,
-    /// A hash of the current state without the history. Members of one etcd cluster agree on it even if their compactions have progressed differently.
+    /// A hash of the current state without the history. Members of one etcd cluster agree on it
+    /// even if their compactions have progressed differently.
     live_hash: u64,
     source: Box<dyn PartReader + Send>,
     scan: BackupScan,
-    /// The memory limit for the table of keys during a scan. It is unlimited for a backup of mökv, which is never rejected for its size.
+    /// The memory limit for the table of keys during a scan. It is unlimited for a backup of mökv,
+    /// which is never rejected for its size.
     max_table_bytes: usize,
 }
 
 impl VerifiedBackup {
-    /// Reads and verifies a whole file. For a file of etcd, `max_memory_bytes` limits the memory, and `skips_hash` makes a missing or wrong SHA-256 a mere warning.
+    /// Reads and verifies a whole file. For a file of etcd, `max_memory_bytes` limits the memory,
+    /// and `skips_hash` makes a missing or wrong SHA-256 a mere warning.
     ///
     /// # Errors
     /// When the file is corrupt, incomplete or not a backup, or needs more memory.
@@ -45,28 +51,46 @@ impl VerifiedBackup {
         progress: &impl ProgressFn,
     ) -> Result<VerifiedBackup, BackupError> {
         if kind_of(&mut file) == BackupFormat::Etcd {
-            let reader = etcd::EtcdSnapshotReader::open(file, skips_hash, max_memory_bytes, progress)?;
+            let reader =
+                etcd::EtcdSnapshotReader::open(file, skips_hash, max_memory_bytes, progress)?;
             return VerifiedBackup::from_etcd(reader, max_memory_bytes, progress);
         }
 
         let mut source = Box::new(native::NativeBackupReader::open(file)?);
-        let (summary, hash, scan) =
-            source.verify(|done, all| progress("verifying", done, all))?;
+        let (summary, hash, scan) = source.verify(|done, all| progress("verifying", done, all))?;
         let warnings = Vec::new();
         let max_table_bytes = usize::MAX;
-        Ok(VerifiedBackup { summary, warnings, hash, live_hash: hash, source, scan, max_table_bytes })
+        Ok(VerifiedBackup {
+            summary,
+            warnings,
+            hash,
+            live_hash: hash,
+            source,
+            scan,
+            max_table_bytes,
+        })
     }
 
     fn from_etcd(
-        (mut reader, metadata): (etcd::EtcdSnapshotReader<impl Read + Seek + Send + 'static>, etcd::EtcdMetadata),
+        (mut reader, metadata): (
+            etcd::EtcdSnapshotReader<impl Read + Seek + Send + 'static>,
+            etcd::EtcdMetadata,
+        ),
         max_table_bytes: usize,
         progress: &impl ProgressFn,
     ) -> Result<VerifiedBackup, BackupError> {
-        let etcd::EtcdMetadata { contents, mut warnings, bytes, compaction, auth_revision, auth_limit_error } =
-            metadata;
+        let etcd::EtcdMetadata {
+            contents,
+            mut warnings,
+            bytes,
+            compaction,
+            auth_revision,
+            auth_limit_error,
+        } = metadata;
         let compacted = compaction.revision();
         let progress = |done| progress("reading", done, bytes);
-        let (stats, keys) = VersionStats::measure(&mut reader, compacted, max_table_bytes, progress)?;
+        let (stats, keys) =
+            VersionStats::measure(&mut reader, compacted, max_table_bytes, progress)?;
 
         let orphans = keys.iter().filter(|live| keys.has_missing_lease(live)).map(|live| &live.key);
         warnings.extend(orphans.clone().min().map(|key| {
@@ -81,14 +105,17 @@ impl VerifiedBackup {
         let versions = stats.version_count;
         let leases = keys.lease_ids.len();
 
-        // Hash the contents rather than the file, whose bytes differ after each restore by `etcdutl`.
+        // Hash the contents rather than the file, whose bytes differ after each restore by
+        // `etcdutl`.
         let numbers = [revision, compacted, auth_revision, contents.leases];
         let hash = numbers.iter().fold(stats.hash.0, |hash, number| hash.rotate_left(16) ^ number);
 
-        // Include whether access control is on, because enabling it does not raise the auth revision.
+        // Include whether access control is on, because enabling it does not raise the auth
+        // revision.
         let numbers = numbers.into_iter().chain([contents.auth_enabled.into()]);
         let numbers = numbers.chain(keys.lease_ids.iter().map(|id| id.cast_unsigned()));
-        let live_hash = numbers.fold(keys.iter().map(|live| live.state_hash).sum::<StateHash>().0, mix);
+        let live_hash =
+            numbers.fold(keys.iter().map(|live| live.state_hash).sum::<StateHash>().0, mix);
 
         let etcd = Some(EtcdContents { keys: keys.iter().count() as u64, ..contents });
         let summary = BackupSummary { revision, versions, bytes, cluster: "etcd".to_owned(), etcd };
@@ -98,7 +125,8 @@ impl VerifiedBackup {
             compacted,
             revision,
             bumped_to: reader.bumped_to(),
-            is_newly_bumped: revision == compacted && compaction.is_bump_pending(reader.bumped_to()),
+            is_newly_bumped: revision == compacted
+                && compaction.is_bump_pending(reader.bumped_to()),
             lease_count: leases,
             stats,
             ..BackupScan::default()
@@ -107,7 +135,9 @@ impl VerifiedBackup {
         Ok(VerifiedBackup { summary, warnings, hash, live_hash, source, scan, max_table_bytes })
     }
 
-    /// Returns the state of an archive at `revision`. That revision is either in the history of this base backup, or is reached by applying `changes`. `ttls` has the known TTLs of the leases in the log.
+    /// Returns the state of an archive at `revision`. That revision is either in the history of
+    /// this base backup, or is reached by applying `changes`. `ttls` has the known TTLs of the
+    /// leases in the log.
     ///
     /// # Errors
     /// When the revision is compacted, a file cannot be read, or the keys need too much memory.
@@ -125,36 +155,63 @@ impl VerifiedBackup {
         let bytes = self.summary.bytes + changes.position().1;
         let mut source = Box::new(BackupReplay::new(self.source, changes, revision));
         let progress = |done| progress("replaying", done, bytes);
-        let (stats, keys) =
-            VersionStats::measure(&mut *source, self.scan.compacted, self.max_table_bytes, progress)?;
+        let (stats, keys) = VersionStats::measure(
+            &mut *source,
+            self.scan.compacted,
+            self.max_table_bytes,
+            progress,
+        )?;
 
-        // The backup's leases are only valid for its last revision. For an earlier one, check the lease of every key.
-        let base_versions = if revision < self.summary.revision { 0 } else { self.summary.versions };
+        // The backup's leases are only valid for its last revision. For an earlier one, check the
+        // lease of every key.
+        let base_versions =
+            if revision < self.summary.revision { 0 } else { self.summary.versions };
         let leases = source.add_leases(&keys, base_versions, ttls);
 
         let keys = keys.iter().count() as u64;
-        let etcd = self.summary.etcd.map(|contents| EtcdContents { keys, leases: leases as u64, ..contents });
+        let etcd = self.summary.etcd.map(|contents| EtcdContents {
+            keys,
+            leases: leases as u64,
+            ..contents
+        });
         Ok(VerifiedBackup {
-            summary: BackupSummary { revision, versions: stats.version_count, bytes, etcd, ..self.summary },
+            summary: BackupSummary {
+                revision,
+                versions: stats.version_count,
+                bytes,
+                etcd,
+                ..self.summary
+            },
             hash: self.hash ^ stats.hash.0,
             source,
-            scan: BackupScan { is_replayed: true, revision, lease_count: leases, stats, ..self.scan },
+            scan: BackupScan {
+                is_replayed: true,
+                revision,
+                lease_count: leases,
+                stats,
+                ..self.scan
+            },
             ..self
         })
     }
 
-    /// Returns an id that is equal on all members that restore this backup with the same minimum bump, so that only those form a cluster together. It is never 0.
+    /// Returns an id that is equal on all members that restore this backup with the same minimum
+    /// bump, so that only those form a cluster together. It is never 0.
     ///
-    /// The id does not depend on the clock, because members that are restored at different times must still form one cluster.
+    /// The id does not depend on the clock, because members that are restored at different times
+    /// must still form one cluster.
     #[must_use]
     pub fn origin(&self, target: &RestoreTarget) -> u64 {
         self.hash.wrapping_add(target.bump.min_increase).max(1)
     }
 
-    /// Returns an id that is equal for the frozen databases of one etcd cluster, if they have the same keys, leases, users and members. It is never 0, and differs from the id that [`origin`](Self::origin) returns.
+    /// Returns an id that is equal for the frozen databases of one etcd cluster, if they have the
+    /// same keys, leases, users and members. It is never 0, and differs from the id that
+    /// [`origin`](Self::origin) returns.
     #[must_use]
     pub fn frozen_origin(&self, cluster: &etcd::StoredCluster) -> u64 {
-        let members = cluster.members.iter().flat_map(|member| [member.id, member.is_learner.into()]);
+        let members =
+            cluster.members.iter().flat_map(|member| [member.id, member.is_learner.into()]);
         members.fold(self.live_hash, mix).max(1)
     }
 
@@ -164,9 +221,13 @@ impl VerifiedBackup {
         self.scan.compacted
     }
 
-    /// Returns the revision bump for a data directory that `etcdutl` has restored, given the wall clock `unix_ms`.
+    /// Returns the revision bump for a data directory that `etcdutl` has restored, given the wall
+    /// clock `unix_ms`.
     ///
-    /// An operator who passed a bump to `etcdutl` wants the revision to exceed all earlier ones. But the usual bump of a billion stays far below a revision that an earlier restore or recovery of mökv derived from the clock. So the revision is raised to the clock's. If `etcdutl` made no bump, the revision and the history are kept.
+    /// An operator who passed a bump to `etcdutl` wants the revision to exceed all earlier ones.
+    /// But the usual bump of a billion stays far below a revision that an earlier restore or
+    /// recovery of mökv derived from the clock. So the revision is raised to the clock's. If
+    /// `etcdutl` made no bump, the revision and the history are kept.
     #[must_use]
     pub fn bump_after_etcdutl(&self, unix_ms: u64) -> RevisionBump {
         if !self.scan.is_newly_bumped {
@@ -193,9 +254,12 @@ impl VerifiedBackup {
     /// When the target cannot hold the data, or the file cannot be read again.
     pub fn plan(&mut self, target: &RestoreTarget) -> Result<RestorePlan, BackupError> {
         let BackupScan { stats, compacted, .. } = &mut self.scan;
-        // If even the estimated upper bound fits, exact sizes would give the same plan. That saves a pass and a table of all keys.
+        // If even the estimated upper bound fits, exact sizes would give the same plan. That saves
+        // a pass and a table of all keys.
         if stats.key_count.is_none() && stats.live_bytes > target.data_budget_bytes() {
-            *stats = VersionStats::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?.0;
+            *stats =
+                VersionStats::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?
+                    .0;
         }
         plan(&self.scan, target)
     }
@@ -215,7 +279,8 @@ impl VerifiedBackup {
         Ok((plan.clone(), select(self.source, plan, progress)?))
     }
 
-    /// Returns all versions, those of each key in the order of their revisions. Version 0 is a delete.
+    /// Returns all versions, those of each key in the order of their revisions. Version 0 is a
+    /// delete.
     ///
     /// # Errors
     /// When the file cannot be read again.
@@ -242,7 +307,8 @@ impl VerifiedBackup {
         }))
     }
 
-    /// Returns true if the state was replayed from an archive's log, which does not record lease renewals.
+    /// Returns true if the state was replayed from an archive's log, which does not record lease
+    /// renewals.
     pub(super) fn is_replayed(&self) -> bool {
         self.scan.is_replayed
     }
@@ -260,7 +326,8 @@ pub fn inspect(mut file: impl Read + Seek) -> Result<BackupInspection, BackupErr
     if kind_of(&mut file) == BackupFormat::Etcd {
         return etcd::inspect(file);
     }
-    let BackupScan { revision, compacted, .. } = native::NativeBackupReader::open(file)?.verify(|_, _| {})?.2;
+    let BackupScan { revision, compacted, .. } =
+        native::NativeBackupReader::open(file)?.verify(|_, _| {})?.2;
     Ok(BackupInspection { revision, compacted, kind: BackupFormat::Mokv, oversized: None })
 }
 

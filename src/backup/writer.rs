@@ -12,10 +12,11 @@ use super::limits::fits_limits;
 use super::select::SnapshotParts;
 use super::source::{BackupFormat, CHUNK_BYTES};
 use crate::storage::{SnapshotEncoder, SnapshotPart};
-use crate::store::{ViewPage, ReaderKind, Store, Version, messages};
+use crate::store::{ReaderKind, Store, Version, ViewPage, messages};
 use crate::types::{ClusterId, HistoryStart, SnapshotMeta};
 
-/// The maximum number of bytes of the file in one gRPC message. Most clients reject messages above 4 MiB.
+/// The maximum number of bytes of the file in one gRPC message. Most clients reject messages above
+/// 4 MiB.
 const MAX_BLOB_BYTES: usize = 1 << 20;
 
 /// Writes a backup of a store to `out` in one blocking call.
@@ -44,11 +45,16 @@ pub fn save(
     }
 }
 
-/// Writes snapshot parts as a backup file in the format `kind`. For etcd's format, all versions are held in memory.
+/// Writes snapshot parts as a backup file in the format `kind`. For etcd's format, all versions are
+/// held in memory.
 ///
 /// # Errors
 /// When the source or `out` fails.
-pub fn write(mut parts: SnapshotParts, kind: BackupFormat, out: &mut impl Write) -> Result<(), BackupError> {
+pub fn write(
+    mut parts: SnapshotParts,
+    kind: BackupFormat,
+    out: &mut impl Write,
+) -> Result<(), BackupError> {
     let Some(SnapshotPart::Header { cluster, meta, compacted, keys }) = parts.next().transpose()?
     else {
         unreachable!("a snapshot begins with its header");
@@ -60,7 +66,9 @@ pub fn write(mut parts: SnapshotParts, kind: BackupFormat, out: &mut impl Write)
         let mut page = ViewPage::default();
         match part? {
             SnapshotPart::Items(items) => match &mut writer.encoder {
-                BackupEncoder::Etcd(etcd) if !items.iter().all(fits_limits) => etcd.push_oversized(items),
+                BackupEncoder::Etcd(etcd) if !items.iter().all(fits_limits) => {
+                    etcd.push_oversized(items)
+                }
                 _ => page.versions = items.iter().map(Version::from).collect(),
             },
             SnapshotPart::Leases(leases) => page.leases = leases,
@@ -110,13 +118,19 @@ pub(crate) struct BackupWriter {
 
 impl BackupWriter {
     pub(crate) fn new(encoder: BackupEncoder) -> BackupWriter {
-        BackupWriter { encoder, chunks: VecDeque::new(), digest: Some(digest::Context::new(&SHA256)) }
+        BackupWriter {
+            encoder,
+            chunks: VecDeque::new(),
+            digest: Some(digest::Context::new(&SHA256)),
+        }
     }
 
     /// Adds a page.
     pub(crate) fn push(&mut self, page: ViewPage) {
         let snapshot = match &mut self.encoder {
-            BackupEncoder::Native(snapshot) => snapshot.as_mut().expect("no page follows the footer"),
+            BackupEncoder::Native(snapshot) => {
+                snapshot.as_mut().expect("no page follows the footer")
+            }
             BackupEncoder::Etcd(encoder) => return encoder.push(page),
         };
 
@@ -129,7 +143,9 @@ impl BackupWriter {
         self.chunks.extend(page.claims.iter().map(|part| snapshot.push_claims(part)));
     }
 
-    /// Does about `max_bytes` of the encoding that remains after the last page. The caller must first take all queued bytes, so that the final SHA-256 covers them. Returns false once no work is left.
+    /// Does about `max_bytes` of the encoding that remains after the last page. The caller must
+    /// first take all queued bytes, so that the final SHA-256 covers them. Returns false once no
+    /// work is left.
     pub(crate) fn finish_some(&mut self, max_bytes: usize) -> bool {
         let chunk = match &mut self.encoder {
             BackupEncoder::Native(snapshot) => snapshot.take().map(|encoder| encoder.finish()),
@@ -153,7 +169,8 @@ impl BackupWriter {
         Some(chunk)
     }
 
-    /// Adds a page, and writes all bytes that are then available. After the last page, that is the rest of the file.
+    /// Adds a page, and writes all bytes that are then available. After the last page, that is the
+    /// rest of the file.
     fn write(&mut self, page: ViewPage, out: &mut impl Write) -> io::Result<()> {
         let is_last = page.is_last;
         self.push(page);

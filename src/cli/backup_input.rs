@@ -1,4 +1,5 @@
-//! Opens and verifies the backup that a command reads: a file, standard input, or a restore point in an archive.
+//! Opens and verifies the backup that a command reads: a file, standard input, or a restore point
+//! in an archive.
 
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal};
@@ -43,11 +44,16 @@ pub(crate) struct RestorePointArgs {
 }
 
 impl BackupInputArgs {
-    /// Verifies the backup file, or assembles a backup from an archive at the restore point `at`. Also returns the temporary copy, if there is one, which must outlive the backup.
-    pub(super) fn read(&self, at: &RestorePointArgs) -> Result<(VerifiedBackup, Option<NamedTempFile>), CliError> {
+    /// Verifies the backup file, or assembles a backup from an archive at the restore point `at`.
+    /// Also returns the temporary copy, if there is one, which must outlive the backup.
+    pub(super) fn read(
+        &self,
+        at: &RestorePointArgs,
+    ) -> Result<(VerifiedBackup, Option<NamedTempFile>), CliError> {
         let has_restore_point = at.moment.is_some() || at.timeline.is_some();
         if !(is_archive(&self.file) || has_restore_point && self.file.is_dir()) {
-            let why = format!("{} is no archive; --at and --timeline need one", display_name(&self.file));
+            let why =
+                format!("{} is no archive; --at and --timeline need one", display_name(&self.file));
             return if has_restore_point { Err(CliError::Usage(why)) } else { self.verify() };
         }
 
@@ -56,17 +62,25 @@ impl BackupInputArgs {
         Ok((listing.backup(&listing.locate_exactly(at.moment)?)?, None))
     }
 
-    /// Plans a restore of `backup` for `target`, and prints the plan's warnings. Fails if that restore is not possible.
-    pub(super) fn check_plan(&self, backup: &mut VerifiedBackup, target: &RestoreTarget) -> Result<(), CliError> {
+    /// Plans a restore of `backup` for `target`, and prints the plan's warnings. Fails if that
+    /// restore is not possible.
+    pub(super) fn check_plan(
+        &self,
+        backup: &mut VerifiedBackup,
+        target: &RestoreTarget,
+    ) -> Result<(), CliError> {
         let plan = backup.plan(target).map_err(|error| match error {
-            backup::BackupError::Bump(BumpError::IncreaseTooLarge(..)) => CliError::Usage(error.to_string()),
+            backup::BackupError::Bump(BumpError::IncreaseTooLarge(..)) => {
+                CliError::Usage(error.to_string())
+            }
             _ => with_path(&self.file, error),
         })?;
         plan.warnings.iter().for_each(|warning| warning!("{warning}"));
         Ok(())
     }
 
-    /// Verifies the backup file. A backup is read several times, so a stream or a gzipped file is first copied to a temporary file, which is returned too.
+    /// Verifies the backup file. A backup is read several times, so a stream or a gzipped file is
+    /// first copied to a temporary file, which is returned too.
     pub(super) fn verify(&self) -> Result<(VerifiedBackup, Option<NamedTempFile>), CliError> {
         let file = &self.file;
         let copy = if file.as_os_str() == "-" {
@@ -90,7 +104,9 @@ impl BackupInputArgs {
 
         match verify_as(file, copy.path(), self.skip_hash_check) {
             Ok(backup) => Ok((backup, Some(copy))),
-            Err(error) => Err(compression::compressed_copy_error(file, copy.path()).unwrap_or(error)),
+            Err(error) => {
+                Err(compression::compressed_copy_error(file, copy.path()).unwrap_or(error))
+            }
         }
     }
 }
@@ -106,7 +122,8 @@ pub(super) fn verify(path: &Path, skips_hash: bool) -> Result<VerifiedBackup, Cl
     verify_as(path, path, skips_hash)
 }
 
-/// Verifies the file at `path`. Errors and warnings refer to it as `name`, because `path` may be a temporary copy.
+/// Verifies the file at `path`. Errors and warnings refer to it as `name`, because `path` may be a
+/// temporary copy.
 fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<VerifiedBackup, CliError> {
     let backup =
         files::verify(path, skips_hash, &progress()).map_err(|error| with_path(name, error))?;
@@ -115,4 +132,3 @@ fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<VerifiedBacku
     }
     Ok(backup)
 }
-

@@ -1,4 +1,5 @@
-//! Handles compressed input files. Decompresses gzip, and recognizes other formats (tar, zip, xz and so on) so that the error says how to unpack them instead of calling them corrupt.
+//! Handles compressed input files. Decompresses gzip, and recognizes other formats (tar, zip, xz
+//! and so on) so that the error says how to unpack them instead of calling them corrupt.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -8,10 +9,11 @@ use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
 use super::exit::CliError;
-use super::file::{with_path, absolute};
-use super::quoting::{shell_word, display_name};
+use super::file::{absolute, with_path};
+use super::quoting::{display_name, shell_word};
 
-/// How many leading bytes are read to detect a format. This is the size of a tar header, whose magic number has the largest offset.
+/// How many leading bytes are read to detect a format. This is the size of a tar header, whose
+/// magic number has the largest offset.
 const HEADER_BYTES: u64 = 512;
 
 /// A compression or container format, such as gzip or tar.
@@ -23,8 +25,11 @@ struct CompressionFormat {
     command: &'static str,
 }
 
-const GZIP: CompressionFormat =
-    CompressionFormat { name: "gzip", magic: (0, b"\x1f\x8b\x08"), command: "gzip -dc <{FILE} >{DIR}/file" };
+const GZIP: CompressionFormat = CompressionFormat {
+    name: "gzip",
+    magic: (0, b"\x1f\x8b\x08"),
+    command: "gzip -dc <{FILE} >{DIR}/file",
+};
 const TAR: CompressionFormat =
     CompressionFormat { name: "tar", magic: (257, b"ustar"), command: "tar -xf {FILE} -C {DIR}" };
 const TAR_GZ: CompressionFormat = CompressionFormat { name: "tar and gzip", ..TAR };
@@ -32,8 +37,16 @@ const COMPRESSION_FORMATS: [CompressionFormat; 8] = [
     GZIP,
     TAR,
     CompressionFormat { name: "zip", magic: (0, b"PK\x03\x04"), command: "unzip {FILE} -d {DIR}" },
-    CompressionFormat { name: "7z", magic: (0, b"7z\xbc\xaf\x27\x1c"), command: "7z x -o{DIR} {FILE}" },
-    CompressionFormat { name: "xz", magic: (0, b"\xfd7zXZ\0"), command: "xz -dc <{FILE} >{DIR}/file" },
+    CompressionFormat {
+        name: "7z",
+        magic: (0, b"7z\xbc\xaf\x27\x1c"),
+        command: "7z x -o{DIR} {FILE}",
+    },
+    CompressionFormat {
+        name: "xz",
+        magic: (0, b"\xfd7zXZ\0"),
+        command: "xz -dc <{FILE} >{DIR}/file",
+    },
     CompressionFormat {
         name: "zstd",
         magic: (0, b"\x28\xb5\x2f\xfd"),
@@ -44,7 +57,11 @@ const COMPRESSION_FORMATS: [CompressionFormat; 8] = [
         magic: (0, b"\x04\x22\x4d\x18"),
         command: "lz4 -dc <{FILE} >{DIR}/file",
     },
-    CompressionFormat { name: "bzip2", magic: (4, b"1AY&SY"), command: "bzip2 -dc <{FILE} >{DIR}/file" },
+    CompressionFormat {
+        name: "bzip2",
+        magic: (4, b"1AY&SY"),
+        command: "bzip2 -dc <{FILE} >{DIR}/file",
+    },
 ];
 
 impl CompressionFormat {
@@ -60,8 +77,12 @@ pub(super) fn open_gzipped(path: &Path) -> Option<BufReader<File>> {
     is_gzip(&mut file).then_some(file)
 }
 
-/// Copies `stream` to a temporary file, and decompresses it if it is gzipped. `name` identifies the stream in errors.
-pub(super) fn copy_to_temp_file(name: &Path, mut stream: impl BufRead) -> Result<NamedTempFile, CliError> {
+/// Copies `stream` to a temporary file, and decompresses it if it is gzipped. `name` identifies the
+/// stream in errors.
+pub(super) fn copy_to_temp_file(
+    name: &Path,
+    mut stream: impl BufRead,
+) -> Result<NamedTempFile, CliError> {
     let copy = NamedTempFile::new().and_then(|mut copy| {
         if is_gzip(&mut stream) {
             io::copy(&mut MultiGzDecoder::new(stream), &mut copy)?;
@@ -82,23 +103,32 @@ pub(super) fn copy_to_temp_file(name: &Path, mut stream: impl BufRead) -> Result
     })
 }
 
-/// Returns an error that explains how to unpack `path`, if it is a regular file in a known compression format.
+/// Returns an error that explains how to unpack `path`, if it is a regular file in a known
+/// compression format.
 ///
-/// Call this only after the file has failed to parse, because the first bytes of a valid input may resemble a magic number.
+/// Call this only after the file has failed to parse, because the first bytes of a valid input may
+/// resemble a magic number.
 pub(super) fn compressed_file_error(path: &Path) -> Option<CliError> {
     let has_tar = |file| TAR.matches_header(&read_header(MultiGzDecoder::new(file)));
-    let format = if open_gzipped(path).is_some_and(has_tar) { TAR_GZ } else { detect_format(path)? };
+    let format =
+        if open_gzipped(path).is_some_and(has_tar) { TAR_GZ } else { detect_format(path)? };
     Some(unpack_advice_error(path, &format, true))
 }
 
-/// Returns an error that explains how to unpack the input `name`, if its temporary copy at `copy` is still compressed.
+/// Returns an error that explains how to unpack the input `name`, if its temporary copy at `copy`
+/// is still compressed.
 pub(super) fn compressed_copy_error(name: &Path, copy: &Path) -> Option<CliError> {
     let format = detect_format(copy)?;
     let is_file = name != Path::new("-") && name.is_file();
-    if is_file { compressed_file_error(name) } else { Some(unpack_advice_error(name, &format, false)) }
+    if is_file {
+        compressed_file_error(name)
+    } else {
+        Some(unpack_advice_error(name, &format, false))
+    }
 }
 
-/// Returns a reason not to overwrite `path` if it is compressed. Backups and exports are never written compressed, so the user must have put it there.
+/// Returns a reason not to overwrite `path` if it is compressed. Backups and exports are never
+/// written compressed, so the user must have put it there.
 pub(super) fn reason_to_keep(path: &Path) -> Option<String> {
     let format = detect_format(path)?;
     Some(format!("it is packed with {}, and may be a backup", format.name))
@@ -110,7 +140,8 @@ fn detect_format(path: &Path) -> Option<CompressionFormat> {
 }
 
 fn unpack_advice_error(name: &Path, format: &CompressionFormat, is_file: bool) -> CliError {
-    // Suggest a new, private directory, so that unpacking neither overwrites a file nor exposes the keys to other users.
+    // Suggest a new, private directory, so that unpacking neither overwrites a file nor exposes the
+    // keys to other users.
     let mut dirs = (1..).map(|number| format!("unpacked-{number}"));
     let dir = dirs
         .find(|dir| Path::new(dir).symlink_metadata().is_err())
@@ -130,7 +161,8 @@ fn unpack_advice_error(name: &Path, format: &CompressionFormat, is_file: bool) -
     with_path(name, problem)
 }
 
-/// Opens `path` only if it is a regular file. Opening a named pipe would block until it has a writer.
+/// Opens `path` only if it is a regular file. Opening a named pipe would block until it has a
+/// writer.
 fn open_regular(path: &Path) -> Option<File> {
     if path.is_file() { File::open(path).ok() } else { None }
 }
@@ -139,7 +171,8 @@ fn is_gzip(stream: &mut impl BufRead) -> bool {
     stream.fill_buf().is_ok_and(|header| GZIP.matches_header(header))
 }
 
-/// Returns up to [`HEADER_BYTES`] leading bytes of `input`. After a read error, returns the bytes read so far.
+/// Returns up to [`HEADER_BYTES`] leading bytes of `input`. After a read error, returns the bytes
+/// read so far.
 fn read_header(input: impl Read) -> Vec<u8> {
     let mut header = Vec::new();
     let _ignored = input.take(HEADER_BYTES).read_to_end(&mut header);

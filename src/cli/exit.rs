@@ -1,4 +1,5 @@
-//! The error type of the `mokv` commands, their exit codes, and the functions that print messages to stderr.
+//! The error type of the `mokv` commands, their exit codes, and the functions that print messages
+//! to stderr.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -23,7 +24,8 @@ pub enum CliExitCode {
     Usage = 2,
     /// The key has no value, or there is no such member, lease or quota.
     NotFound = 3,
-    /// No member served the call in time, or the outcome of a write is unknown. The message on stderr says which.
+    /// No member served the call in time, or the outcome of a write is unknown. The message on
+    /// stderr says which.
     Unavailable = 4,
     /// The call needs a user, or the name or the password is wrong.
     Unauthenticated = 5,
@@ -72,7 +74,8 @@ pub(crate) enum CliError {
     /// The command failed. The text is the whole message, including what to do.
     #[error("{0}")]
     Failed(String),
-    /// Another error, with advice appended. A long `cause` is truncated when printed, but `advice` never is.
+    /// Another error, with advice appended. A long `cause` is truncated when printed, but `advice`
+    /// never is.
     #[error("{cause}{advice}")]
     Advised { exit: CliExitCode, cause: String, advice: String },
     /// Standard input or output failed.
@@ -118,7 +121,8 @@ impl CliError {
         CliError::Stream { stream: "stdout", source }
     }
 
-    /// Appends `remedy` to the error as advice. Unlike the cause, advice is never truncated, because it may contain a command to paste, with a key of any length.
+    /// Appends `remedy` to the error as advice. Unlike the cause, advice is never truncated,
+    /// because it may contain a command to paste, with a key of any length.
     pub(crate) fn with_remedy(self, remedy: impl Display) -> CliError {
         let (exit, cause, advice) = self.parts();
         CliError::Advised { exit, cause, advice: format!("{advice}; {remedy}") }
@@ -132,7 +136,8 @@ impl CliError {
         }
     }
 
-    /// If this is a permission error, adds the advice to use a user with the role root. For commands that no key permission allows.
+    /// If this is a permission error, adds the advice to use a user with the role root. For
+    /// commands that no key permission allows.
     pub(crate) fn with_root_advice(self) -> CliError {
         match self {
             CliError::Client(error) if is_denied_to_user(&error) => {
@@ -168,7 +173,8 @@ impl CliExitCode {
     }
 }
 
-/// Writes a line to stderr without the `mokv:` prefix. Most messages use [`note!`] or [`warning!`] instead.
+/// Writes a line to stderr without the `mokv:` prefix. Most messages use [`note!`] or [`warning!`]
+/// instead.
 pub(crate) fn print_stderr(text: &str) {
     print_stderr_at(Level::INFO, text);
 }
@@ -178,7 +184,8 @@ pub(crate) fn print_stderr_at(level: Level, text: &str) {
     print_with_advice(level, text, "");
 }
 
-/// Writes `text`, made [printable] and possibly truncated, and then the whole of `advice` to stderr. Unlike `eprintln!`, it does not panic if the write fails.
+/// Writes `text`, made [printable] and possibly truncated, and then the whole of `advice` to
+/// stderr. Unlike `eprintln!`, it does not panic if the write fails.
 pub(crate) fn print_with_advice(level: Level, text: &str, advice: &str) {
     let lines = printable(text) + &printable_whole(advice) + "\n";
     let _ignored = io::stderr().write_all(&journal::with_level(level, lines.into_bytes()));
@@ -194,7 +201,8 @@ pub(crate) fn warn_if_unoptimised() {
     }
 }
 
-/// Returns advice to append to a client error. It names `mokv` commands and flags, so it cannot come from the client library.
+/// Returns advice to append to a client error. It names `mokv` commands and flags, so it cannot
+/// come from the client library.
 fn hint(error: &ClientError) -> &'static str {
     match error {
         _ if error.is_unauthenticated() => "; give a valid --user and its password",
@@ -211,7 +219,8 @@ fn hint(error: &ClientError) -> &'static str {
     }
 }
 
-/// Returns whether the call was denied because the user lacks a role or permission. A denial because the certificate is not an administrator's does not count.
+/// Returns whether the call was denied because the user lacks a role or permission. A denial
+/// because the certificate is not an administrator's does not count.
 fn is_denied_to_user(error: &ClientError) -> bool {
     error.is_permission_denied() && !error.is_not_admin()
 }
@@ -221,7 +230,9 @@ impl From<&CliError> for CliExitCode {
         match error {
             CliError::Client(error) => CliExitCode::from(error),
             CliError::Unreachable(_) => CliExitCode::Unavailable,
-            CliError::Missing(_) | CliError::NoLease(_) | CliError::NoQuota(_) => CliExitCode::NotFound,
+            CliError::Missing(_) | CliError::NoLease(_) | CliError::NoQuota(_) => {
+                CliExitCode::NotFound
+            }
             CliError::Usage(_) => CliExitCode::Usage,
             CliError::Advised { exit, .. } => *exit,
             CliError::Failed(_) | CliError::Stream { .. } => CliExitCode::Failure,

@@ -1,4 +1,5 @@
-//! Helps users find a command: groups the commands in `mokv --help`, and suggests the right one for the verbs and flags of etcdctl, shells and Redis.
+//! Helps users find a command: groups the commands in `mokv --help`, and suggests the right one for
+//! the verbs and flags of etcdctl, shells and Redis.
 
 use std::ffi::OsString;
 
@@ -27,7 +28,8 @@ const GROUPS: [(&str, &str); 8] = [
     ("Other", "completion version"),
 ];
 
-/// Commands, each with its equivalents in shells and in Redis. Without this, clap would suggest the closest spelling, such as `remove` for `rm`, which removes a member rather than a key.
+/// Commands, each with its equivalents in shells and in Redis. Without this, clap would suggest the
+/// closest spelling, such as `remove` for `rm`, which removes a member rather than a key.
 const SYNONYMS: [(&str, &[&str]); 5] = [
     ("delete", &["rm", "rmdir", "unlink", "unset"]),
     ("get", &["cat", "exists"]),
@@ -38,7 +40,9 @@ const SYNONYMS: [(&str, &[&str]); 5] = [
 
 const USE_ETCDCTL: &str = "etcdctl has this, and works with mökv";
 
-/// Tips for etcdctl's commands and flags, and for flags that `mokv` no longer has. Each row has the unknown words, the `mokv` commands to which it applies (empty for all), and the tip. The first matching row is used.
+/// Tips for etcdctl's commands and flags, and for flags that `mokv` no longer has. Each row has the
+/// unknown words, the `mokv` commands to which it applies (empty for all), and the tip. The first
+/// matching row is used.
 #[rustfmt::skip]
 const ETCDCTL_TIPS: &[(&str, &str, &str)] = &[
     ("list remove", "member", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one"),
@@ -65,15 +69,18 @@ const ETCDCTL_TIPS: &[(&str, &str, &str)] = &[
     ("--command-timeout --dial-timeout", "", "use --timeout"),
     ("--insecure-skip-tls-verify --insecure-transport", "", "give --cacert for TLS, and --tls-server-name if the certificate lacks the host"),
     ("--keepalive-time --keepalive-timeout --discovery-srv --debug", "", USE_ETCDCTL),
-    // Do not suggest just dropping the flag: as a preStop hook, a plain `mokv leave` would remove the member at each restart of its pod.
+    // Do not suggest just dropping the flag: as a preStop hook, a plain `mokv leave` would remove
+    // the member at each restart of its pod.
     ("--if-scaled-down", "leave", "use `mokv pre-stop` as the hook of a pod"),
 ];
 
-/// Replaces clap's flat list of commands by the groups in [`GROUPS`], because clap has headings only for flags. `-h` omits the server's options, which would push the commands off the screen.
+/// Replaces clap's flat list of commands by the groups in [`GROUPS`], because clap has headings
+/// only for flags. `-h` omits the server's options, which would push the commands off the screen.
 pub(super) fn grouped(program: Command) -> Command {
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
-    let width = program.get_subcommands().map(|subcommand| subcommand.get_name().len()).max().unwrap_or(0);
+    let width =
+        program.get_subcommands().map(|subcommand| subcommand.get_name().len()).max().unwrap_or(0);
 
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
@@ -82,7 +89,8 @@ pub(super) fn grouped(program: Command) -> Command {
             let command = program.find_subcommand(name).expect("a group has only commands");
             let about = command.get_about().expect("every command has a help");
             template += &format!("  {literal}{name:width$}{literal:#}  {about}");
-            template.extend(command.get_visible_aliases().map(|alias| format!(" [alias: {alias}]")));
+            template
+                .extend(command.get_visible_aliases().map(|alias| format!(" [alias: {alias}]")));
             template += "\n";
         }
         template += "\n";
@@ -97,17 +105,20 @@ pub(super) fn grouped(program: Command) -> Command {
         .help_template(template + "{all-args}{after-help}")
 }
 
-/// If `error` reports `verb` as an unknown command and [`SYNONYMS`] has it, suggests the equivalent command.
+/// If `error` reports `verb` as an unknown command and [`SYNONYMS`] has it, suggests the equivalent
+/// command.
 pub(super) fn with_synonym(mut error: clap::Error, verb: &str) -> clap::Error {
     if error.get(ContextKind::InvalidSubcommand) == Some(&ContextValue::String(verb.to_owned()))
-        && let Some((name, _)) = SYNONYMS.iter().find(|synonyms| synonyms.1.contains(&&*verb.to_lowercase()))
+        && let Some((name, _)) =
+            SYNONYMS.iter().find(|synonyms| synonyms.1.contains(&&*verb.to_lowercase()))
     {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::String((*name).to_owned()));
     }
     error
 }
 
-/// If `error` is about a command or flag of etcdctl, replaces clap's spelling-based suggestion with a tip.
+/// If `error` is about a command or flag of etcdctl, replaces clap's spelling-based suggestion with
+/// a tip.
 pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let is_unknown =
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
@@ -124,7 +135,8 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
         ETCDCTL_TIPS.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
     };
 
-    // If the command is unknown, clap first complains of a client flag before it, as unknown to the server or to `member`. Look for the real cause among all words.
+    // If the command is unknown, clap first complains of a client flag before it, as unknown to the
+    // server or to `member`. Look for the real cause among all words.
     let lacks_command = verb.starts_with('-') || verb == "member";
     let row = match &*unknown {
         "--endpoints" | "--cacert" | "--cert" | "--key" | "--user" if lacks_command => {

@@ -1,10 +1,11 @@
-//! Opens the source from which `mokv history`, `undo` and `export` read old versions of keys: the cluster's history, a backup file, or an archive.
+//! Opens the source from which `mokv history`, `undo` and `export` read old versions of keys: the
+//! cluster's history, a backup file, or an archive.
 //!
 //! | source | to read the keys at one revision | to read the changes in a range of revisions |
 //! |---|---|---|
 //! | cluster | a range request at that revision | `History::next_kept` |
 //! | backup | [`OpenedBackup`] | [`OpenedBackup`] |
-//! | archive | a base backup plus the log, as a [`OpenedBackup`] | [`for_each_archived`] |
+//! | archive | a base backup plus the log, as an [`OpenedBackup`] | [`for_each_archived`] |
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -15,7 +16,7 @@ use tempfile::NamedTempFile;
 
 use super::backup_input::BackupInputArgs;
 use crate::backup::VerifiedBackup;
-use crate::backup::archive::{TimelineCatalog, ArchivedRevision, RestorePoint, ResolvedPoint};
+use crate::backup::archive::{ArchivedRevision, ResolvedPoint, RestorePoint, TimelineCatalog};
 use crate::cli::archive::{ArchiveHandle, ArchiveListing, for_client, is_archive};
 use crate::cli::exit::{CliError, failed, usage, warning};
 use crate::cli::file::with_path;
@@ -23,7 +24,8 @@ use crate::cli::output::progress;
 use crate::cli::quoting::display_name;
 use crate::server::memory_limit_bytes;
 
-// The flags that select a backup or an archive as the source of old versions, instead of the cluster.
+// The flags that select a backup or an archive as the source of old versions, instead of the
+// cluster.
 #[derive(Debug, clap::Args)]
 pub(super) struct HistorySourceArgs {
     /// Read this archive, backup or snapshot of etcd instead of the cluster's history
@@ -55,35 +57,49 @@ pub(super) enum HistorySource {
 }
 
 impl HistorySourceArgs {
-    /// Opens the source that the flags select. A backup file is verified first. This makes no call to a cluster.
+    /// Opens the source that the flags select. A backup file is verified first. This makes no call
+    /// to a cluster.
     pub(super) fn open(&self) -> Result<HistorySource, CliError> {
         match &self.from {
             None => Ok(HistorySource::Cluster),
-            Some(from) if is_archive(from) => Ok(HistorySource::Archive(ArchiveHandle::open(from)?)),
+            Some(from) if is_archive(from) => {
+                Ok(HistorySource::Archive(ArchiveHandle::open(from)?))
+            }
             Some(from) if self.timeline.is_some() => {
                 Err(with_path(from, "this is no archive, so it has no --timeline"))
             }
             Some(from) => {
-                let input = BackupInputArgs { file: from.clone(), skip_hash_check: self.skip_hash_check };
+                let input =
+                    BackupInputArgs { file: from.clone(), skip_hash_check: self.skip_hash_check };
                 let (backup, _temp_file) = input.verify()?;
-                Ok(HistorySource::Backup(Box::new(OpenedBackup { backup, name: display_name(from), _temp_file })))
+                Ok(HistorySource::Backup(Box::new(OpenedBackup {
+                    backup,
+                    name: display_name(from),
+                    _temp_file,
+                })))
             }
         }
     }
 }
 
-/// A readable backup: either a verified file, or the state that was assembled from an archive for one point in time.
+/// A readable backup: either a verified file, or the state that was assembled from an archive for
+/// one point in time.
 pub(super) struct OpenedBackup {
     pub(super) backup: VerifiedBackup,
     /// The name of the file or the archive, for error messages.
     name: String,
-    /// The temporary copy that is read if the input is a stream or gzipped. Dropping it deletes the file.
+    /// The temporary copy that is read if the input is a stream or gzipped. Dropping it deletes the
+    /// file.
     _temp_file: Option<NamedTempFile>,
 }
 
 impl OpenedBackup {
-    /// Assembles the state at `point` from the archive's base backup and log, and prints any warnings about it.
-    pub(super) fn from_archive(listing: &ArchiveListing<'_>, point: &ResolvedPoint) -> Result<OpenedBackup, CliError> {
+    /// Assembles the state at `point` from the archive's base backup and log, and prints any
+    /// warnings about it.
+    pub(super) fn from_archive(
+        listing: &ArchiveListing<'_>,
+        point: &ResolvedPoint,
+    ) -> Result<OpenedBackup, CliError> {
         Ok(OpenedBackup {
             backup: listing.backup(point)?,
             name: listing.archive.name.clone(),
@@ -105,7 +121,8 @@ impl OpenedBackup {
         Err(self.failed(format!("this backup has the revisions {first} to {last}, not {revision}")))
     }
 
-    /// Calls `visit` for every version whose revision is in `revisions`. The versions of one key arrive oldest first.
+    /// Calls `visit` for every version whose revision is in `revisions`. The versions of one key
+    /// arrive oldest first.
     pub(super) fn for_each_version(
         &mut self,
         revisions: RangeInclusive<u64>,
@@ -126,21 +143,25 @@ impl OpenedBackup {
     }
 }
 
-/// One item that [`for_each_archived`] reports while it reads the revisions of an archive's timeline.
+/// One item that [`for_each_archived`] reports while it reads the revisions of an archive's
+/// timeline.
 pub(super) enum ArchiveHistoryItem<'a> {
     /// The changes of one revision, from the log.
     Logged(&'a ArchivedRevision),
     /// A version that is missing from the log, and was read from a base backup.
     InBase(KeyValue),
-    /// Revisions whose changes may be incomplete. Those of their versions that survived a compaction may still follow from a base backup.
+    /// Revisions whose changes may be incomplete. Those of their versions that survived a
+    /// compaction may still follow from a base backup.
     Missing(RangeInclusive<u64>),
     /// A base backup that cannot be read. A `Missing` item for its revisions follows.
     Unreadable(CliError),
 }
 
-/// Calls `visit` for the changes of `revisions`, oldest first. Reads them from the log, and fills any gap in the log from the next base backup.
+/// Calls `visit` for the changes of `revisions`, oldest first. Reads them from the log, and fills
+/// any gap in the log from the next base backup.
 ///
-/// Such gaps are normal: the log lacks the writes from before an archiver's first watch, which may include the first writes after a restore.
+/// Such gaps are normal: the log lacks the writes from before an archiver's first watch, which may
+/// include the first writes after a restore.
 pub(super) fn for_each_archived(
     listing: &ArchiveListing<'_>,
     catalog: &TimelineCatalog,
@@ -154,7 +175,9 @@ pub(super) fn for_each_archived(
             Ok(part) if part.changes.is_empty() => {}
             Ok(part) => {
                 fill_gap_from_base(listing, catalog, next..=part.first_revision - 1, &mut visit)?;
-                part.changes.iter().try_for_each(|change| visit(ArchiveHistoryItem::Logged(change)))?;
+                part.changes
+                    .iter()
+                    .try_for_each(|change| visit(ArchiveHistoryItem::Logged(change)))?;
                 next = part.first_revision + part.changes.len() as u64;
             }
             Err((_, error)) if error.is_loss() => warning!("{error}"),
@@ -164,7 +187,8 @@ pub(super) fn for_each_archived(
     fill_gap_from_base(listing, catalog, next..=last, &mut visit)
 }
 
-/// Reports the versions in `gap`, which the log lacks, from the first base backup at or after its end. Reports as missing the revisions that no readable base backup covers.
+/// Reports the versions in `gap`, which the log lacks, from the first base backup at or after its
+/// end. Reports as missing the revisions that no readable base backup covers.
 fn fill_gap_from_base(
     listing: &ArchiveListing<'_>,
     catalog: &TimelineCatalog,
@@ -174,7 +198,11 @@ fn fill_gap_from_base(
     if gap.is_empty() {
         return Ok(());
     }
-    let later = catalog.bases.iter().map(|base| base.revision).filter(|base_revision| base_revision >= gap.end());
+    let later = catalog
+        .bases
+        .iter()
+        .map(|base| base.revision)
+        .filter(|base_revision| base_revision >= gap.end());
     let Some(revision) = later.min() else { return visit(ArchiveHistoryItem::Missing(gap)) };
 
     let at = Some(RestorePoint::Revision(revision));
@@ -194,7 +222,8 @@ fn fill_gap_from_base(
     base.for_each_version(gap, |version| visit(ArchiveHistoryItem::InBase(version)))
 }
 
-/// Returns the revision that a restore point names. Fails for a time, because only an archive can map times to revisions.
+/// Returns the revision that a restore point names. Fails for a time, because only an archive can
+/// map times to revisions.
 pub(super) fn revision_of(point: RestorePoint) -> Result<u64, CliError> {
     match point {
         RestorePoint::Revision(revision) => Ok(revision),
@@ -204,7 +233,8 @@ pub(super) fn revision_of(point: RestorePoint) -> Result<u64, CliError> {
     }
 }
 
-/// Returns the memory budget for the old keys and values that a command holds: half of the default memory limit.
+/// Returns the memory budget for the old keys and values that a command holds: half of the default
+/// memory limit.
 pub(super) fn max_held_bytes() -> usize {
     memory_limit_bytes(0) / 2
 }

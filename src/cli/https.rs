@@ -1,6 +1,9 @@
-//! Builds the HTTPS clients of the commands (for buckets, Kubernetes and a member's HTTP paths), and decides which certificates they trust.
+//! Builds the HTTPS clients of the commands (for buckets, Kubernetes and a member's HTTP paths),
+//! and decides which certificates they trust.
 //!
-//! `openssl req -x509` marks a self-signed certificate as a CA, and rustls rejects such a server certificate even if it is in the trusted file. ureq does not accept a custom verifier, so this module adds its own TLS layer to ureq's connections.
+//! `openssl req -x509` marks a self-signed certificate as a CA, and rustls rejects such a server
+//! certificate even if it is in the trusted file. ureq does not accept a custom verifier, so this
+//! module adds its own TLS layer to ureq's connections.
 
 use std::io::{Read, Write};
 use std::path::PathBuf;
@@ -31,7 +34,8 @@ use crate::server::{crypto_provider, pem, server_verifier};
 const SYSTEM_CAS: [&str; 2] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
-/// Returns an agent that trusts the CA bundle named by `AWS_CA_BUNDLE` or `SSL_CERT_FILE`, or else the system's. Without either, as in the container image, it trusts the built-in CAs.
+/// Returns an agent that trusts the CA bundle named by `AWS_CA_BUNDLE` or `SSL_CERT_FILE`, or else
+/// the system's. Without either, as in the container image, it trusts the built-in CAs.
 pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, String> {
     let given = ["AWS_CA_BUNDLE", "SSL_CERT_FILE"].into_iter().filter_map(std::env::var_os);
     let system = SYSTEM_CAS.into_iter().map(PathBuf::from).filter(|path| path.exists());
@@ -42,10 +46,12 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
         return Ok(config.tls_config(tls.build()).build().new_agent());
     };
     let bundle = pem::read(&path).map_err(|error| format!("{}: {error}", display_name(&path)))?;
-    trusting(config, &bundle).ok_or_else(|| format!("{} has no certificate in PEM", display_name(&path)))
+    trusting(config, &bundle)
+        .ok_or_else(|| format!("{} has no certificate in PEM", display_name(&path)))
 }
 
-/// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable one.
+/// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable
+/// one.
 pub(super) fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Option<ureq::Agent> {
     let mut roots = RootCertStore::empty();
     let provider = Arc::new(crypto_provider());
@@ -62,7 +68,8 @@ pub(super) fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Opti
     ))
 }
 
-/// Returns an agent with these settings for TLS. A `server_name` replaces the host of each URL in the handshake.
+/// Returns an agent with these settings for TLS. A `server_name` replaces the host of each URL in
+/// the handshake.
 pub(super) fn with_tls(
     config: ConfigBuilder<AgentScope>,
     tls: ClientConfig,
@@ -73,7 +80,8 @@ pub(super) fn with_tls(
     ureq::Agent::with_parts(config.build(), tcp.chain(tls), DefaultResolver::default())
 }
 
-/// Accepts a server certificate that chains to a trusted one, or that is itself in the trusted bundle.
+/// Accepts a server certificate that chains to a trusted one, or that is itself in the trusted
+/// bundle.
 #[derive(Debug)]
 struct BundleVerifier {
     chains: Arc<WebPkiServerVerifier>,
@@ -93,7 +101,8 @@ impl ServerCertVerifier for BundleVerifier {
         if chained.is_ok() || !self.trusted.contains(first) {
             return chained;
         }
-        // The certificate itself is trusted. Reuse the verifier of mökv's clients, which still checks its name, dates and key usage.
+        // The certificate itself is trusted. Reuse the verifier of mökv's clients, which still
+        // checks its name, dates and key usage.
         let body = BASE64_STANDARD.encode(first);
         let own = format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
         let pinned = server_verifier(own.as_bytes()).map_err(rustls::Error::General)?;

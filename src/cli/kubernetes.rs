@@ -97,7 +97,8 @@ impl KubernetesPod {
     /// # Errors
     /// When a variable is missing: the process is not in a pod, or the manifest does not set it.
     pub(crate) fn from_env() -> Result<KubernetesPod, CliError> {
-        // Treat an empty variable as missing. With an empty name in the URL, the API would respond as if the StatefulSet had been deleted.
+        // Treat an empty variable as missing. With an empty name in the URL, the API would respond
+        // as if the StatefulSet had been deleted.
         let variable = |name: &str| {
             std::env::var(name).ok().filter(|value| !value.is_empty()).ok_or_else(|| {
                 usage!(
@@ -145,7 +146,8 @@ impl KubernetesPod {
     fn request(&self) -> Result<StatefulSetLookup, ureq::Error> {
         let token = std::fs::read_to_string(self.credentials.join("token"))?;
         let authority = std::fs::read(self.credentials.join("ca.crt"))?;
-        // Ignore proxy variables: pods may get them for internet access, but the API server is inside the cluster.
+        // Ignore proxy variables: pods may get them for internet access, but the API server is
+        // inside the cluster.
         let config =
             ureq::Agent::config_builder().proxy(None).timeout_global(Some(REQUEST_TIMEOUT));
         let agent = https::trusting(config, &authority)

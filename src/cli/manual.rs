@@ -1,4 +1,5 @@
-//! Tests that generate the tables in docs/reference/ from the code. They fail if a checked-in page is stale, or if a link in the manual is broken.
+//! Tests that generate the tables in docs/reference/ from the code. They fail if a checked-in page
+//! is stale, or if a link in the manual is broken.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +17,7 @@ use super::exit::{self, CliExitCode};
 use super::process::job;
 use super::{CliArgs, archive};
 use crate::server::{
-    ApiFamily, CallError, CallOutcome, GrpcCode, EXIT_DISK_FAILED, EXIT_DUPLICATE, all_metrics,
+    ApiFamily, CallError, CallOutcome, EXIT_DISK_FAILED, EXIT_DUPLICATE, GrpcCode, all_metrics,
 };
 
 /// The marker line of a page. Everything after it is generated.
@@ -64,7 +65,9 @@ fn the_page_of_errors_is_current() {
     }
     let mut text = reasons() + &etcd_messages();
     text += "\n## HTTP statuses\n\n| status | gRPC codes |\n|---:|---|\n";
-    text.extend(by_status.iter().map(|(status, codes)| format!("| {status} | {} |\n", codes.join(", "))));
+    text.extend(
+        by_status.iter().map(|(status, codes)| format!("| {status} | {} |\n", codes.join(", "))),
+    );
     text += "\n## Exit codes\n\n| code | meaning |\n|---:|---|\n";
     text.extend(exit_codes().map(|(code, meaning)| format!("| {code} | {} |\n", cell(meaning))));
     check_or_update_page("errors.md", &text);
@@ -87,14 +90,19 @@ fn the_page_of_metrics_is_current() {
     for (heading, prefixes) in SECTIONS {
         let is_here = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix));
         let metrics = remaining.extract_if(.., |collector| is_here(&collector.desc()[0].fq_name));
-        let rows = metrics.map(|collector| metric(&collector.collect()[0], &collector.desc()[0].variable_labels));
+        let rows = metrics
+            .map(|collector| metric(&collector.collect()[0], &collector.desc()[0].variable_labels));
         text += &metrics_table(heading, rows);
     }
 
     let labels = |family: &MetricFamily| {
-        Vec::from_iter(family.get_metric()[0].get_label().iter().map(|label| label.name().to_owned()))
+        Vec::from_iter(
+            family.get_metric()[0].get_label().iter().map(|label| label.name().to_owned()),
+        )
     };
-    let rows = archive::metrics::all().into_iter().map(|metric_family| metric(&metric_family, &labels(&metric_family)));
+    let rows = archive::metrics::all()
+        .into_iter()
+        .map(|metric_family| metric(&metric_family, &labels(&metric_family)));
     text += &metrics_table("The archiver", rows);
     check_or_update_page("metrics.md", &text);
 }
@@ -154,8 +162,9 @@ fn etcd_messages() -> String {
             by_message.entry(message).or_default().push(format!("`{}`", error.reason()));
         }
     }
-    let rows =
-        by_message.iter().map(|(message, reason_names)| format!("| {message} | {} |\n", reason_names.join(", ")));
+    let rows = by_message
+        .iter()
+        .map(|(message, reason_names)| format!("| {message} | {} |\n", reason_names.join(", ")));
     let head = "| message in etcd's API | reason |\n|---|---|";
     format!("\n## Messages of etcd\n\n{head}\n{}", String::from_iter(rows))
 }
@@ -197,7 +206,10 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
     let text = fs::read_to_string(page).unwrap_or_default();
     text.lines().filter(|line| line.starts_with('#')).any(|line| {
         let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        heading.chars().filter(|character| character.is_alphanumeric() || "-_".contains(*character)).eq(anchor.chars())
+        heading
+            .chars()
+            .filter(|character| character.is_alphanumeric() || "-_".contains(*character))
+            .eq(anchor.chars())
     })
 }
 
@@ -230,7 +242,8 @@ fn section(command: &Command) -> String {
             false => format!("\n{}\n", cell(paragraph)),
         };
     }
-    // Merge adjacent code blocks: an example with blank lines was split into several paragraphs above.
+    // Merge adjacent code blocks: an example with blank lines was split into several paragraphs
+    // above.
     text.replace("```\n\n```text\n", "\n")
 }
 
@@ -274,7 +287,8 @@ fn check_or_update_page(page: &str, generated: &str) {
     let text = fs::read_to_string(&path).expect("the page exists");
     let (introduction, stored) = text.split_once(GENERATED_MARKER).expect("the page has the mark");
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        fs::write(&path, [introduction, GENERATED_MARKER, generated].concat()).expect("the page is writable");
+        fs::write(&path, [introduction, GENERATED_MARKER, generated].concat())
+            .expect("the page is writable");
     } else {
         assert!(
             stored == generated,

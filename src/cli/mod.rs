@@ -31,28 +31,31 @@
 //!   mokv pre-stop            is the preStop hook of a pod           pre_stop.rs, kubernetes.rs
 //! ```
 //!
-//! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for the options of a client, `input/` for parsing user input, `quoting.rs` for quoting that input in messages, `archive/` for archives, `https.rs` for HTTP clients, and `process/` for signals and child processes.
+//! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for
+//! the options of a client, `input/` for parsing user input, `quoting.rs` for quoting that input in
+//! messages, `archive/` for archives, `https.rs` for HTTP clients, and `process/` for signals and
+//! child processes.
 //!
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
 
-pub(super) mod history_source;
-pub(super) mod kubernetes;
-mod bulk;
 mod archive;
 mod backup_input;
+mod bulk;
 mod client;
 mod commands;
+mod compression;
 mod config;
 mod exit;
 mod file;
 mod help;
+pub(super) mod history_source;
 mod https;
 mod input;
+pub(super) mod kubernetes;
 #[cfg(test)]
 mod manual;
 mod output;
-mod compression;
 mod process;
 mod quoting;
 
@@ -232,7 +235,8 @@ enum CliCommand {
 }
 
 impl CliCommand {
-    /// Returns whether the command's calls need the role root, so that a permission error should advise that role.
+    /// Returns whether the command's calls need the role root, so that a permission error should
+    /// advise that role.
     fn needs_root(&self) -> bool {
         matches!(
             self,

@@ -27,7 +27,8 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
-/// Writes a command's results. Unlike `println!`, it returns an error if a write fails, rather than panicking.
+/// Writes a command's results. Unlike `println!`, it returns an error if a write fails, rather than
+/// panicking.
 pub(crate) struct OutputPrinter<W> {
     out: W,
 }
@@ -88,7 +89,9 @@ impl<W: Write> OutputPrinter<W> {
         json: &impl Serialize,
     ) -> Result<(), CliError> {
         match format {
-            OutputFormat::Plain => rows.try_for_each(|row| self.line(format_args!("{}", row.join("\t")))),
+            OutputFormat::Plain => {
+                rows.try_for_each(|row| self.line(format_args!("{}", row.join("\t"))))
+            }
             OutputFormat::Table => self.table(header, rows),
             OutputFormat::Json => self.json(json),
         }
@@ -124,7 +127,8 @@ pub(crate) fn print_rows<const N: usize>(
     print_with(|out| out.rows(format, header, rows.into_iter(), json))
 }
 
-/// Returns a callback that draws a progress bar on stderr. The bar is hidden unless stderr is a terminal.
+/// Returns a callback that draws a progress bar on stderr. The bar is hidden unless stderr is a
+/// terminal.
 pub(crate) fn progress() -> impl ProgressFn {
     let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
     let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
@@ -173,7 +177,8 @@ pub(crate) fn printed(
     String::from_utf8(bytes).expect("the answer is text")
 }
 
-/// [Escapes](escape) a value for a terminal, but keeps line feeds, tabs and backslashes. The result always ends in a line feed.
+/// [Escapes](escape) a value for a terminal, but keeps line feeds, tabs and backslashes. The result
+/// always ends in a line feed.
 pub(crate) fn for_terminal(value: &[u8]) -> String {
     format!("{}\n", escape_except(value.trim_suffix(b"\n"), "\n\t\\"))
 }

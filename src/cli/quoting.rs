@@ -6,7 +6,8 @@
 //!   client.advice("delete")...    mokv delete 'a b' --endpoints=b:8400
 //! ```
 //!
-//! An input may be megabytes long and contain any bytes, so the first two functions escape and truncate it. A suggested command is never truncated: a shortened prefix would select other keys.
+//! An input may be megabytes long and contain any bytes, so the first two functions escape and
+//! truncate it. A suggested command is never truncated: a shortened prefix would select other keys.
 
 use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
@@ -21,7 +22,8 @@ use crate::escape::{escape, escape_except};
 const MAX_INPUT_BYTES: usize = 256;
 /// The longest line of a message that is printed in full. Appended advice has no limit.
 const MAX_LINE_BYTES: usize = 4096;
-/// The maximum number of bytes kept from the start of a truncated text. Half as many are kept from its end.
+/// The maximum number of bytes kept from the start of a truncated text. Half as many are kept from
+/// its end.
 const MAX_START_BYTES: usize = 512;
 
 /// User input that can be quoted in a message: text, bytes or a path.
@@ -60,7 +62,8 @@ pub(crate) fn quote(input: impl QuotableInput) -> String {
     format!("\"{}\"", display_name(input).replace('"', "\\\""))
 }
 
-/// Escapes the control characters in a whole message, and shortens overlong lines. The message may include text from a server or a library, which did not pass through [`display_name`].
+/// Escapes the control characters in a whole message, and shortens overlong lines. The message may
+/// include text from a server or a library, which did not pass through [`display_name`].
 pub(crate) fn printable(message: &str) -> String {
     let lines = message.split('\n').map(|line| shortened(line.as_bytes(), MAX_LINE_BYTES, "\t\\"));
     Vec::from_iter(lines).join("\n")
@@ -71,7 +74,8 @@ pub(crate) fn printable_whole(advice: &str) -> Cow<'_, str> {
     escape_except(advice.as_bytes(), "\n\t\\")
 }
 
-/// Escapes `bytes`, except the characters in `kept`, and omits the middle if they exceed `limit`. The end is kept because it has a path's file name, or an error's remedy.
+/// Escapes `bytes`, except the characters in `kept`, and omits the middle if they exceed `limit`.
+/// The end is kept because it has a path's file name, or an error's remedy.
 fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
     if bytes.len() <= limit {
         return escape_except(bytes, kept).into_owned();
@@ -86,9 +90,12 @@ fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
     format!("{start}[... {} bytes ...]{end}", resumed - cut)
 }
 
-/// A command that a message suggests, quoted so that the user can paste it into a shell. Messages print it between backticks.
+/// A command that a message suggests, quoted so that the user can paste it into a shell. Messages
+/// print it between backticks.
 ///
-/// Start a command that calls a cluster with `ClientArgs::advice`. Otherwise it would act on whichever cluster the user's environment names. The `Default` value has no program, and prints only its arguments.
+/// Start a command that calls a cluster with `ClientArgs::advice`. Otherwise it would act on
+/// whichever cluster the user's environment names. The `Default` value has no program, and prints
+/// only its arguments.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub(crate) struct SuggestedCommand {
@@ -107,14 +114,21 @@ enum CommandWord {
 }
 
 impl SuggestedCommand {
-    /// Starts a `mokv` command without any options for a cluster. `verb` may have several words, as in `archive prune`.
+    /// Starts a `mokv` command without any options for a cluster. `verb` may have several words, as
+    /// in `archive prune`.
     pub(crate) fn local(verb: &'static str) -> SuggestedCommand {
         SuggestedCommand { start: format!("mokv {verb}"), ..SuggestedCommand::default() }
     }
 
-    /// Starts an etcdctl command with these connection options. etcdctl rejects a flag whose `ETCDCTL_*` variable is also set, so in that case the command overrides the variable instead.
-    pub(super) fn etcdctl(verb: &'static str, options: &[(&'static str, OsString)]) -> SuggestedCommand {
-        let mut advice = SuggestedCommand { start: format!("etcdctl {verb}"), ..SuggestedCommand::default() };
+    /// Starts an etcdctl command with these connection options. etcdctl rejects a flag whose
+    /// `ETCDCTL_*` variable is also set, so in that case the command overrides the variable
+    /// instead.
+    pub(super) fn etcdctl(
+        verb: &'static str,
+        options: &[(&'static str, OsString)],
+    ) -> SuggestedCommand {
+        let mut advice =
+            SuggestedCommand { start: format!("etcdctl {verb}"), ..SuggestedCommand::default() };
         for (name, value) in options {
             let variable = format!("ETCDCTL_{}", name.to_uppercase());
             if std::env::var_os(&variable).is_some() {
@@ -129,7 +143,8 @@ impl SuggestedCommand {
     /// Adds a positional argument, such as a key, a path or a name.
     pub(crate) fn operand(mut self, operand: impl QuotableInput) -> SuggestedCommand {
         let bytes = operand.as_input();
-        // An operand that starts with a dash must follow `--`. That includes typographic dashes, which `mokv` would reject as a mistyped flag.
+        // An operand that starts with a dash must follow `--`. That includes typographic dashes,
+        // which `mokv` would reject as a mistyped flag.
         let is_mark = |first: char| !first.is_ascii() && !first.is_alphanumeric();
         let resembles_flag = matches!(bytes, [b'-', _, ..])
             || str::from_utf8(bytes).is_ok_and(|text| text.starts_with(is_mark));
@@ -149,7 +164,11 @@ impl SuggestedCommand {
     }
 
     /// Adds `--name=VALUE`.
-    pub(crate) fn option(mut self, name: &'static str, value: impl QuotableInput) -> SuggestedCommand {
+    pub(crate) fn option(
+        mut self,
+        name: &'static str,
+        value: impl QuotableInput,
+    ) -> SuggestedCommand {
         self.words.push(CommandWord::Flag(format!("--{name}={}", shell_word(value))));
         self
     }
@@ -161,11 +180,16 @@ impl SuggestedCommand {
     }
 
     /// Adds `--name NUMBER`, if there is a number.
-    pub(crate) fn number_if(self, name: &'static str, number: Option<impl Into<u64>>) -> SuggestedCommand {
+    pub(crate) fn number_if(
+        self,
+        name: &'static str,
+        number: Option<impl Into<u64>>,
+    ) -> SuggestedCommand {
         number.into_iter().fold(self, |advice, number| advice.number(name, number))
     }
 
-    /// Marks the options added so far as connection options. They are printed last, so that the verb and its operands are read first.
+    /// Marks the options added so far as connection options. They are printed last, so that the
+    /// verb and its operands are read first.
     pub(super) fn mark_as_cluster_options(mut self) -> SuggestedCommand {
         self.cluster.append(&mut self.words);
         self
@@ -183,21 +207,27 @@ impl fmt::Display for SuggestedCommand {
         let mut after_dashes = Vec::new();
         for word in self.words.iter().chain(&self.cluster) {
             match word {
-                CommandWord::Operand { text, .. } if needs_dashes => after_dashes.push(text.as_str()),
-                CommandWord::Operand { text, .. } | CommandWord::Flag(text) => write!(f, " {text}")?,
+                CommandWord::Operand { text, .. } if needs_dashes => {
+                    after_dashes.push(text.as_str())
+                }
+                CommandWord::Operand { text, .. } | CommandWord::Flag(text) => {
+                    write!(f, " {text}")?
+                }
             }
         }
         if needs_dashes { write!(f, " -- {}", after_dashes.join(" ")) } else { Ok(()) }
     }
 }
 
-/// Quotes a word for a shell. A word with characters that are unsafe on a terminal is written as `$'...'`, which has the same escapes as [`escape`].
+/// Quotes a word for a shell. A word with characters that are unsafe on a terminal is written as
+/// `$'...'`, which has the same escapes as [`escape`].
 pub(crate) fn shell_word(word: impl QuotableInput) -> String {
     let word = word.as_input();
     let is_printable = |text: &&str| escape_except(word, "\\") == *text;
     match str::from_utf8(word).ok().filter(is_printable).map(shlex::try_quote) {
         Some(Ok(quoted)) => quoted.into_owned(),
-        // Write `'` as `\x27`. A shell that does not support `$'...'` would end the word at `\'`, and execute the rest.
+        // Write `'` as `\x27`. A shell that does not support `$'...'` would end the word at `\'`,
+        // and execute the rest.
         _ => format!("$'{}'", escape(word).replace('\'', "\\x27")),
     }
 }
@@ -230,7 +260,9 @@ mod tests {
 
     #[test]
     fn a_command_ends_with_its_cluster_and_takes_no_key_for_a_flag() {
-        let start = || SuggestedCommand::local("delete").option("endpoints", "b:1").mark_as_cluster_options();
+        let start = || {
+            SuggestedCommand::local("delete").option("endpoints", "b:1").mark_as_cluster_options()
+        };
         assert_eq!(
             start().flag("prefix").operand("$(a)/").number("limit", 7u32).to_string(),
             "mokv delete --prefix '$(a)/' --limit 7 --endpoints=b:1"

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::types::{ClusterId, NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, ClusterId, NodeId};
 
 use super::limits::{MAX_LABEL_BYTES, MAX_PACKET_BYTES, MIN_PACKET_BYTES};
 
@@ -18,7 +18,8 @@ pub struct GossipIdentity {
     pub name: String,
     /// The cluster of this member; `None` before it has joined one.
     pub cluster: Option<ClusterId>,
-    /// The IP address and port as this member sees them, never `0.0.0.0`. Every update about this member includes them.
+    /// The IP address and port as this member sees them, never `0.0.0.0`. Every update about this
+    /// member includes them.
     pub addr: SocketAddr,
     /// `host:port` for Raft peers, at most 255 bytes. The host may be a DNS name.
     pub peer_addr: String,
@@ -34,9 +35,12 @@ pub struct GossipIdentity {
 pub struct Config {
     /// The identity of this member.
     pub identity: GossipIdentity,
-    /// If true, this node rejects gossip from nodes without a cluster until it has a cluster itself. Otherwise those nodes could discover it and bootstrap a new cluster with it as an initial member.
+    /// If true, this node rejects gossip from nodes without a cluster until it has a cluster
+    /// itself. Otherwise those nodes could discover it and bootstrap a new cluster with it as an
+    /// initial member.
     pub is_hidden: bool,
-    /// True if the driver sends this node's packets over TCP. A missing ack is then no evidence that UDP is blocked.
+    /// True if the driver sends this node's packets over TCP. A missing ack is then no evidence
+    /// that UDP is blocked.
     pub is_tunnelled: bool,
     /// The protocol period of SWIM §3.1. This member probes one other member in each period.
     pub probe_interval_ms: u64,
@@ -45,7 +49,8 @@ pub struct Config {
     pub probe_timeout_ms: u64,
     /// The number of members that are asked to probe indirectly (k in SWIM §3.1).
     pub indirect_probes: usize,
-    /// Alpha of Lifeguard §IV-B. The shortest suspicion timeout is this multiplier x the probe interval x the number of decimal digits in the member count.
+    /// Alpha of Lifeguard §IV-B. The shortest suspicion timeout is this multiplier x the probe
+    /// interval x the number of decimal digits in the member count.
     pub suspicion_multiplier: u64,
     /// Beta of Lifeguard §IV-B: the ratio of the longest suspicion timeout to the shortest.
     pub suspicion_max_factor: u64,
@@ -53,7 +58,8 @@ pub struct Config {
     pub gossip_interval_ms: u64,
     /// The number of members that receive each round of gossip packets.
     pub gossip_fanout: usize,
-    /// Lambda of SWIM §4.1. The number of times that an update is sent is this multiplier x the number of decimal digits in the member count.
+    /// Lambda of SWIM §4.1. The number of times that an update is sent is this multiplier x the
+    /// number of decimal digits in the member count.
     pub transmit_multiplier: u32,
     /// The interval at which this node exchanges its whole member table with one random member.
     pub push_pull_interval_ms: u64,
@@ -66,7 +72,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the default settings. A small cluster detects a crashed member after about three seconds.
+    /// Returns the default settings. A small cluster detects a crashed member after about three
+    /// seconds.
     #[must_use]
     pub fn lan(identity: GossipIdentity, seed: u64) -> Config {
         Config {
@@ -88,7 +95,9 @@ impl Config {
         }
     }
 
-    /// Derives the probe timeout and interval from the measured round-trip time. A direct probe gets at least two round trips, and the rest of the period leaves three more for the indirect probes.
+    /// Derives the probe timeout and interval from the measured round-trip time. A direct probe
+    /// gets at least two round trips, and the rest of the period leaves three more for the indirect
+    /// probes.
     pub(super) fn set_timing(&mut self, timing: &AdaptiveTiming) {
         self.probe_timeout_ms = MIN_PROBE_TIMEOUT_MS.max(timing.for_any_peer().reply_ms() * 2 / 3);
         self.probe_interval_ms = self.probe_timeout_ms * 5 / 2;
@@ -97,7 +106,8 @@ impl Config {
     /// Checks that every setting is within its documented limits.
     ///
     /// # Panics
-    /// When a setting is outside its limits. The command line has already validated the values that users can set.
+    /// When a setting is outside its limits. The command line has already validated the values that
+    /// users can set.
     pub(super) fn validate(&self) {
         let GossipIdentity { id, name, addr, peer_addr, rpc_addr, .. } = &self.identity;
         assert!(id.0 != 0, "a node id is never zero");

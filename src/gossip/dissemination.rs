@@ -1,6 +1,9 @@
-//! Queues the membership updates to piggyback on outgoing packets, and counts how often each was sent (SWIM §4.1; memberlist's `TransmitLimitedQueue`).
+//! Queues the membership updates to piggyback on outgoing packets, and counts how often each was
+//! sent (SWIM §4.1; memberlist's `TransmitLimitedQueue`).
 //!
-//! A queued broadcast is only the id of a member whose entry has changed. The update itself is read from the member table when a packet is written. So an outdated update is never sent, and the queue has at most one broadcast per member.
+//! A queued broadcast is only the id of a member whose entry has changed. The update itself is read
+//! from the member table when a packet is written. So an outdated update is never sent, and the
+//! queue has at most one broadcast per member.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +24,15 @@ struct QueuedBroadcast {
 }
 
 impl BroadcastQueue {
-    /// Queues a broadcast about member `id`. It replaces any older broadcast about that member, which resets the transmit count.
+    /// Queues a broadcast about member `id`. It replaces any older broadcast about that member,
+    /// which resets the transmit count.
     pub(super) fn push(&mut self, id: NodeId) {
         self.pending.insert(id, QueuedBroadcast { transmit_count: 0, serial: self.next_serial });
         self.next_serial += 1;
     }
 
-    /// Returns the queued member ids in sending order: fewest transmissions first, and newest first among equals.
+    /// Returns the queued member ids in sending order: fewest transmissions first, and newest first
+    /// among equals.
     pub(super) fn ids_by_priority(&self) -> Vec<NodeId> {
         let mut ids: Vec<(QueuedBroadcast, NodeId)> =
             self.pending.iter().map(|(id, pending)| (*pending, *id)).collect();
@@ -35,7 +40,8 @@ impl BroadcastQueue {
         ids.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Counts one transmission of the broadcast about `id`, and removes the broadcast after `limit` transmissions.
+    /// Counts one transmission of the broadcast about `id`, and removes the broadcast after `limit`
+    /// transmissions.
     pub(super) fn record_transmit(&mut self, id: NodeId, limit: u32) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.transmit_count += 1;

@@ -1,4 +1,5 @@
-//! Defines the effects that gossip asks its driver (the calling code) to execute, and queues them until the driver polls.
+//! Defines the effects that gossip asks its driver (the calling code) to execute, and queues them
+//! until the driver polls.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -31,16 +32,19 @@ pub enum GossipEffect {
         /// The whole request.
         bytes: Bytes,
     },
-    /// A member was added, or a field of a known member other than `since_ms` has changed. Several changes between two polls are reported once. Removal from the member table is not reported.
+    /// A member was added, or a field of a known member other than `since_ms` has changed. Several
+    /// changes between two polls are reported once. Removal from the member table is not reported.
     Changed(GossipMember),
 }
 
 /// The queued effects. Changes are returned first, then messages in the order of their creation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GossipOutbox {
-    /// The members that changed since the last poll. Each occurs once, so the size limit of the member table also bounds this set.
+    /// The members that changed since the last poll. Each occurs once, so the size limit of the
+    /// member table also bounds this set.
     changed: BTreeSet<NodeId>,
-    /// The messages to send, at most [`MAX_QUEUED_SENDS`]. Never contains [`GossipEffect::Changed`].
+    /// The messages to send, at most [`MAX_QUEUED_SENDS`]. Never contains
+    /// [`GossipEffect::Changed`].
     sends: VecDeque<GossipEffect>,
 }
 

@@ -13,7 +13,8 @@
 //!   Left              j >= i       j >= i         j >= i       j >  i
 //! ```
 //!
-//! In the SWIM paper, the dead state is final. Here a greater incarnation overrides it, because a member that restarts with its data directory keeps its id and must be able to rejoin.
+//! In the SWIM paper, the dead state is final. Here a greater incarnation overrides it, because a
+//! member that restarts with its data directory keeps its id and must be able to rejoin.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,18 +25,23 @@ use crate::types::{ClusterId, NodeId};
 
 use super::config::GossipIdentity;
 
-/// The greatest incarnation that is accepted in a suspect, dead or left update. An alive update may be one higher, so that it can refute such an update.
+/// The greatest incarnation that is accepted in a suspect, dead or left update. An alive update may
+/// be one higher, so that it can refute such an update.
 ///
-/// Without this limit, a member could not refute an update with the incarnation `u64::MAX`. Incarnations begin at the wall clock in Unix milliseconds, which reaches this limit in the year 10889.
+/// Without this limit, a member could not refute an update with the incarnation `u64::MAX`.
+/// Incarnations begin at the wall clock in Unix milliseconds, which reaches this limit in the
+/// year 10889.
 pub(super) const MAX_INCARNATION: u64 = 1 << 48;
 
-/// The state of a member according to gossip. At equal incarnations, a later variant takes precedence over an earlier one. Metrics use the variant's name in lower case.
+/// The state of a member according to gossip. At equal incarnations, a later variant takes
+/// precedence over an earlier one. Metrics use the variant's name in lower case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, AsRefStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum GossipState {
     /// The member answers probes, or has refuted a suspicion.
     Alive,
-    /// The member did not answer a probe, and may still refute the suspicion. It still counts as live and is still probed.
+    /// The member did not answer a probe, and may still refute the suspicion. It still counts as
+    /// live and is still probed.
     Suspect,
     /// The suspicion timeout expired without a refutation.
     Dead,
@@ -63,13 +69,15 @@ pub struct GossipMember {
     pub name: String,
     /// The cluster that the member reports.
     pub cluster: Option<ClusterId>,
-    /// The IP address and port as the member itself sees them. Other members may not be able to reach this address.
+    /// The IP address and port as the member itself sees them. Other members may not be able to
+    /// reach this address.
     pub addr: SocketAddr,
     /// `host:port` for Raft peers.
     pub peer_addr: String,
     /// `host:port` for clients.
     pub rpc_addr: String,
-    /// The SWIM incarnation number, which only the member itself raises. The name, cluster and addresses do not change within one incarnation.
+    /// The SWIM incarnation number, which only the member itself raises. The name, cluster and
+    /// addresses do not change within one incarnation.
     pub incarnation: u64,
     /// The state of the member, according to the latest update that this node has merged.
     pub state: GossipState,
@@ -91,15 +99,19 @@ pub(super) struct MemberMetadata {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ReportedStatus {
     Alive,
-    /// The member is suspected by the listed members, whose own probes of it failed. There is at least one, and at most [`MAX_CONFIRMERS`](super::limits::MAX_CONFIRMERS).
+    /// The member is suspected by the listed members, whose own probes of it failed. There is at
+    /// least one, and at most [`MAX_CONFIRMERS`](super::limits::MAX_CONFIRMERS).
     Suspect {
         confirmers: BTreeSet<NodeId>,
     },
-    /// The member is dead. `forget_in_ms` is the time left until its entry is removed from the member table. Forwarding the update never extends that time, so nodes cannot keep the entry forever by sending it to each other.
+    /// The member is dead. `forget_in_ms` is the time left until its entry is removed from the
+    /// member table. Forwarding the update never extends that time, so nodes cannot keep the entry
+    /// forever by sending it to each other.
     Dead {
         forget_in_ms: u32,
     },
-    /// The member has left. `forget_in_ms` is the time left until its entry is removed from the member table.
+    /// The member has left. `forget_in_ms` is the time left until its entry is removed from the
+    /// member table.
     Left {
         forget_in_ms: u32,
     },
@@ -137,7 +149,9 @@ impl MemberUpdate {
     pub(super) fn is_expired(&self) -> bool {
         match self.status {
             ReportedStatus::Alive | ReportedStatus::Suspect { .. } => false,
-            ReportedStatus::Dead { forget_in_ms } | ReportedStatus::Left { forget_in_ms } => forget_in_ms == 0,
+            ReportedStatus::Dead { forget_in_ms } | ReportedStatus::Left { forget_in_ms } => {
+                forget_in_ms == 0
+            }
         }
     }
 
@@ -232,7 +246,12 @@ mod tests {
     fn only_two_different_clusters_are_incompatible() {
         let a = Some(ClusterId(1));
         let b = Some(ClusterId(2));
-        assert!(are_clusters_compatible(a, a) && are_clusters_compatible(a, None) && are_clusters_compatible(None, b) && are_clusters_compatible(None, None));
+        assert!(
+            are_clusters_compatible(a, a)
+                && are_clusters_compatible(a, None)
+                && are_clusters_compatible(None, b)
+                && are_clusters_compatible(None, None)
+        );
         assert!(!are_clusters_compatible(a, b));
     }
 }

@@ -1,8 +1,11 @@
-//! Merges membership updates into the member table, and refutes wrong updates about this node. Updates come from other members or from this node's own failure detector.
+//! Merges membership updates into the member table, and refutes wrong updates about this node.
+//! Updates come from other members or from this node's own failure detector.
 
 use std::cmp::Ordering;
 
-use super::member::{MAX_INCARNATION, GossipState, MemberUpdate, ReportedStatus, are_clusters_compatible};
+use super::member::{
+    GossipState, MAX_INCARNATION, MemberUpdate, ReportedStatus, are_clusters_compatible,
+};
 use super::message::PacketBody;
 use super::node::Gossip;
 use super::table::MergeOutcome;
@@ -36,8 +39,11 @@ impl Gossip {
         }
 
         let is_live = update.status.state().is_live();
-        let known_addr =
-            self.table.get(id).filter(|member| member.state == GossipState::Alive).map(|member| &member.peer_addr);
+        let known_addr = self
+            .table
+            .get(id)
+            .filter(|member| member.state == GossipState::Alive)
+            .map(|member| &member.peer_addr);
         let old_addr = known_addr.filter(|addr| **addr != update.metadata.peer_addr).cloned();
 
         match self.table.merge(update, now_ms, &self.config) {
@@ -45,7 +51,9 @@ impl Gossip {
                 self.outbox.queue_changed(id);
                 self.broadcasts.push(id);
 
-                // The member's address has changed, so later packets go only to the new address. Send one packet to the old address: if a process still runs there, the update lets it detect that its identity is used twice.
+                // The member's address has changed, so later packets go only to the new address.
+                // Send one packet to the old address: if a process still runs there, the update
+                // lets it detect that its identity is used twice.
                 if let Some(addr) = old_addr {
                     self.send(addr, id, PacketBody::Gossip, now_ms);
                 }
@@ -60,15 +68,20 @@ impl Gossip {
         }
     }
 
-    /// Handles an update about this node itself. If the update would override this node's own entry, or contradicts it at equal precedence, this node refutes it with a greater incarnation (SWIM §4.2). That also covers a restart after the clock was set back, when the first incarnation is too small.
+    /// Handles an update about this node itself. If the update would override this node's own
+    /// entry, or contradicts it at equal precedence, this node refutes it with a greater
+    /// incarnation (SWIM §4.2). That also covers a restart after the clock was set back, when the
+    /// first incarnation is too small.
     fn refute_if_needed(&mut self, update: &MemberUpdate, now_ms: u64) {
         let own = self.table.own();
         match update.precedence().cmp(&own.precedence()) {
-            // The sender has missed this node's last refutation. Broadcast it again, or the sender's suspicion would time out and mark this node dead.
+            // The sender has missed this node's last refutation. Broadcast it again, or the
+            // sender's suspicion would time out and mark this node dead.
             Ordering::Less => self.broadcasts.push(update.id),
             Ordering::Equal if update.metadata == own.metadata() => {}
             Ordering::Equal | Ordering::Greater => {
-                // An alive update with this node's id but another address may come from a second process with a copy of the data directory.
+                // An alive update with this node's id but another address may come from a second
+                // process with a copy of the data directory.
                 if let Some(at) =
                     self.conflicting_addr(update).filter(|_| update.status == ReportedStatus::Alive)
                 {

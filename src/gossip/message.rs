@@ -8,14 +8,16 @@ use crate::types::{ClusterId, NodeId};
 
 use super::member::MemberUpdate;
 
-/// The node id and cluster id of a message's sender. Every message carries them, so that the receiver can reject gossip from another cluster.
+/// The node id and cluster id of a message's sender. Every message carries them, so that the
+/// receiver can reject gossip from another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SenderIdentity {
     pub(super) id: NodeId,
     pub(super) cluster: Option<ClusterId>,
 }
 
-/// A datagram: at most one probe message (ping, ping-req, ack or nack), and as many piggybacked updates as fit.
+/// A datagram: at most one probe message (ping, ping-req, ack or nack), and as many piggybacked
+/// updates as fit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct GossipPacket {
     pub(super) sender: SenderIdentity,
@@ -23,16 +25,20 @@ pub(super) struct GossipPacket {
     pub(super) updates: Vec<MemberUpdate>,
 }
 
-/// The probe message of a packet (SWIM §3.1). The prober chooses `seq`, and the ack or nack repeats it.
+/// The probe message of a packet (SWIM §3.1). The prober chooses `seq`, and the ack or nack repeats
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PacketBody {
-    /// Requests an ack. Only `target` may respond, because another member may have taken over the target's address.
+    /// Requests an ack. Only `target` may respond, because another member may have taken over the
+    /// target's address.
     Ping { seq: u32, target: NodeId },
     /// Asks the receiver to ping `target` at `addr` on behalf of the sender.
     PingReq { seq: u32, target: NodeId, addr: SocketAddr },
-    /// Confirms that the target of a ping is alive. In an indirect probe, the relaying member forwards the ack to the sender of the ping-req.
+    /// Confirms that the target of a ping is alive. In an indirect probe, the relaying member
+    /// forwards the ack to the sender of the ping-req.
     Ack { seq: u32 },
-    /// Responds to a ping-req: the relaying member is reachable, but has no ack from the target (Lifeguard §IV-A).
+    /// Responds to a ping-req: the relaying member is reachable, but has no ack from the target
+    /// (Lifeguard §IV-A).
     Nack { seq: u32 },
     /// Carries only updates.
     Gossip,
@@ -45,7 +51,8 @@ pub(super) enum PushPullDirection {
     Reply,
 }
 
-/// A full state sync over a stream: the sender's member table, without members of clusters other than the receiver's.
+/// A full state sync over a stream: the sender's member table, without members of clusters other
+/// than the receiver's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PushPullMessage {
     pub(super) direction: PushPullDirection,
@@ -99,7 +106,8 @@ pub enum PacketError {
         /// The member that was pinged.
         target: NodeId,
     },
-    /// The sender has no cluster, and this node is configured to [reject such nodes](super::Config::is_hidden) until it has joined a cluster.
+    /// The sender has no cluster, and this node is configured to [reject such
+    /// nodes](super::Config::is_hidden) until it has joined a cluster.
     #[error("the sender has no cluster, and this node only joins an existing one")]
     Hidden,
     /// The sender belongs to another cluster.

@@ -24,13 +24,21 @@
 //!
 //! The `table` module documents the state transitions of a member, and `wire` the message format.
 //!
-//! **A slow node does not suspect healthy members** (the purpose of Lifeguard). The local `health` score lengthens the timeouts of a node whose probes keep failing. If a node is called much later than its deadline, it first postpones all its deadlines, because acks may still wait unread in its socket.
+//! **A slow node does not suspect healthy members** (the purpose of Lifeguard). The local `health`
+//! score lengthens the timeouts of a node whose probes keep failing. If a node is called much later
+//! than its deadline, it first postpones all its deadlines, because acks may still wait unread in
+//! its socket.
 //!
-//! **Dead members are still pinged**, one random member in each period. The ping reports that the member is marked dead, so a running member can refute that. This reconnects the two sides of a healed partition.
+//! **Dead members are still pinged**, one random member in each period. The ping reports that the
+//! member is marked dead, so a running member can refute that. This reconnects the two sides of a
+//! healed partition.
 //!
-//! **Messages go to the address that a member advertises**, which the driver (the calling code) resolves. Only a response goes to the source address of its request.
+//! **Messages go to the address that a member advertises**, which the driver (the calling code)
+//! resolves. Only a response goes to the source address of its request.
 //!
-//! **Clusters stay separate.** Every message carries its sender's cluster id, and every update the cluster id of its member. Nodes reject messages from other clusters. A node without a cluster may gossip with any node, unless it is [hidden](Config::is_hidden).
+//! **Clusters stay separate.** Every message carries its sender's cluster id, and every update the
+//! cluster id of its member. Nodes reject messages from other clusters. A node without a cluster
+//! may gossip with any node, unless it is [hidden](Config::is_hidden).
 //!
 //! Deliberately missing: a clock (the caller passes a monotonic `now_ms`), randomness beyond the
 //! seed, I/O (the driver executes the effects) and authentication (the network is trusted, as for
@@ -41,7 +49,6 @@
 //! arXiv 1707.00788).
 
 mod config;
-mod periodic;
 mod dissemination;
 mod effect;
 mod health;
@@ -50,6 +57,7 @@ mod member;
 mod merge;
 mod message;
 mod node;
+mod periodic;
 mod probe;
 mod push_pull;
 #[cfg(test)]
@@ -58,11 +66,11 @@ mod relay;
 mod round_trips;
 #[cfg(test)]
 mod scripts;
-mod unacked_pings;
 mod suspicion;
 mod table;
 #[cfg(test)]
 mod testing;
+mod unacked_pings;
 mod wire;
 
 pub use config::{Config, GossipIdentity};
@@ -70,7 +78,7 @@ pub use effect::GossipEffect;
 pub use limits::MAX_PUSH_PULL_BYTES;
 pub use member::{GossipMember, GossipState};
 pub use message::PacketError;
-pub use node::{GossipCounters, Gossip};
+pub use node::{Gossip, GossipCounters};
 pub use unacked_pings::UnackedPings;
 
 #[cfg(test)]
@@ -91,14 +99,17 @@ mod tests {
         let mut one = node(1);
         let mut two = node(2);
         two.join(&[addr_text(1)], 100);
-        let Some(GossipEffect::PushPull { to, bytes }) = two.poll() else { panic!("it asks the seed") };
+        let Some(GossipEffect::PushPull { to, bytes }) = two.poll() else {
+            panic!("it asks the seed")
+        };
         assert_eq!(to, addr_text(1));
         let reply = one.handle_push_pull_request(&bytes, 100).expect("it answers");
         assert_eq!(two.handle_push_pull_reply(&reply, 100), Ok((NodeId(1), None)));
         (drained(one), drained(two))
     }
 
-    /// Returns two processes with the identity of node 1. The second one started later, at another address.
+    /// Returns two processes with the identity of node 1. The second one started later, at another
+    /// address.
     fn duplicates() -> (Gossip, Gossip) {
         let first = node(1);
         let mut copy = identity(1);
@@ -160,12 +171,16 @@ mod tests {
         let (mut first, mut other) = pair();
         let mut copy = drained(Gossip::new(Config::lan(moved, 9), 0));
         copy.join(&[addr_text(2)], 100);
-        other.handle_push_pull_request(&next_push_pull_request(&mut copy).1, 100).expect("it answers");
+        other
+            .handle_push_pull_request(&next_push_pull_request(&mut copy).1, 100)
+            .expect("it answers");
         let notice = std::iter::from_fn(|| other.poll()).find_map(|effect| match effect {
             GossipEffect::SendPacket { to, bytes } if to == identity(1).peer_addr => Some(bytes),
             _ => None,
         });
-        first.handle_packet(&addr_text(2), &notice.expect("it tells the old address"), 100).expect("it is sound");
+        first
+            .handle_packet(&addr_text(2), &notice.expect("it tells the old address"), 100)
+            .expect("it is sound");
         assert_eq!(next_push_pull_request(&mut first).0, addr_text(9));
     }
 
@@ -195,7 +210,8 @@ mod tests {
     }
 
     fn ping(from: &Gossip, target: NodeId) -> Bytes {
-        wire::GossipEncoder::packet(from.as_sender(), PacketBody::Ping { seq: 1, target }, 1400).finish()
+        wire::GossipEncoder::packet(from.as_sender(), PacketBody::Ping { seq: 1, target }, 1400)
+            .finish()
     }
 
     #[test]
@@ -237,7 +253,8 @@ mod tests {
         let (mut one, two) = pair();
         let metadata = two.table.own().metadata();
         let status = member::ReportedStatus::Left { forget_in_ms: 60_000 };
-        let forged = member::MemberUpdate { id: NodeId(2), incarnation: u64::MAX, status, metadata };
+        let forged =
+            member::MemberUpdate { id: NodeId(2), incarnation: u64::MAX, status, metadata };
         one.merge(forged, 100);
         assert_eq!(one.member(NodeId(2)).map(|member| member.state), Some(GossipState::Alive));
         assert_eq!(one.rejected_update_count(), 1);
@@ -286,9 +303,12 @@ mod tests {
     #[test]
     fn requests_and_replies_are_not_confused() {
         let (mut one, two) = pair();
-        let (request, reply) = [message::PushPullDirection::Request, message::PushPullDirection::Reply]
-            .map(|direction| wire::GossipEncoder::push_pull(two.as_sender(), direction).finish())
-            .into();
+        let (request, reply) =
+            [message::PushPullDirection::Request, message::PushPullDirection::Reply]
+                .map(|direction| {
+                    wire::GossipEncoder::push_pull(two.as_sender(), direction).finish()
+                })
+                .into();
         assert!(one.handle_push_pull_request(&reply, 100).is_err());
         assert!(one.handle_push_pull_reply(&request, 100).is_err());
         assert!(one.handle_push_pull_request(&request, 100).is_ok());

@@ -1,19 +1,20 @@
-//! Defines the [`Gossip`] state machine: its state, its inputs and how it builds packets. Its other methods are in `periodic` (timers), `merge` (updates) and `push_pull` (full state sync).
+//! Defines the [`Gossip`] state machine: its state, its inputs and how it builds packets. Its other
+//! methods are in `periodic` (timers), `merge` (updates) and `push_pull` (full state sync).
 
 use crate::prng::Prng;
-use crate::types::{ClusterId, NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, ClusterId, NodeId};
 
 use super::config::{self, Config};
 use super::dissemination::BroadcastQueue;
 use super::effect::{GossipEffect, GossipOutbox};
 use super::health::LocalHealth;
 use super::member::{GossipMember, GossipState, are_clusters_compatible};
-use super::message::{PacketBody, GossipPacket, PacketError, SenderIdentity};
+use super::message::{GossipPacket, PacketBody, PacketError, SenderIdentity};
 use super::probe::ProbeScheduler;
 use super::relay::{ProbeRequester, RelayedProbes};
 use super::round_trips::RoundTripTracker;
-use super::unacked_pings::{UnackedPings, UnackedPingTracker};
 use super::table::MemberTable;
+use super::unacked_pings::{UnackedPingTracker, UnackedPings};
 use super::wire;
 
 /// The gossip state machine of one member.
@@ -60,7 +61,8 @@ impl Gossip {
         config.validate();
         let mut prng = Prng::new(config.seed);
 
-        // Random offsets prevent nodes that start together from all probing and exchanging tables at the same time.
+        // Random offsets prevent nodes that start together from all probing and exchanging tables
+        // at the same time.
         let prober = ProbeScheduler::new(now_ms + prng.below(config.probe_interval_ms));
         let next_gossip_ms = now_ms + prng.below(config.gossip_interval_ms);
         let next_push_pull_ms = now_ms + prng.below(config.push_pull_interval_ms);
@@ -88,7 +90,8 @@ impl Gossip {
         }
     }
 
-    /// Starts a push-pull exchange with each seed. While [`is_alone`](Gossip::is_alone) returns true, the driver should resolve the seeds' names again and repeat this call.
+    /// Starts a push-pull exchange with each seed. While [`is_alone`](Gossip::is_alone) returns
+    /// true, the driver should resolve the seeds' names again and repeat this call.
     pub fn join(&mut self, seeds: &[String], now_ms: u64) {
         self.postpone_after_stall(now_ms);
         let own = self.config.identity.peer_addr.clone();
@@ -122,7 +125,8 @@ impl Gossip {
         }
     }
 
-    /// Announces that this node is leaving the cluster permanently. The node continues to answer pings and to gossip until the driver stops it.
+    /// Announces that this node is leaving the cluster permanently. The node continues to answer
+    /// pings and to gossip until the driver stops it.
     pub fn leave(&mut self, now_ms: u64) {
         self.postpone_after_stall(now_ms);
         if self.table.own().state != GossipState::Left {
@@ -138,10 +142,13 @@ impl Gossip {
         &self.config.identity.name
     }
 
-    /// Returns the time at which [`tick`](Gossip::tick) must be called, on the clock of `now_ms`. If the call is late by more than half a probe timeout, this node treats the delay as a stall of its own process and postpones its timeouts.
+    /// Returns the time at which [`tick`](Gossip::tick) must be called, on the clock of `now_ms`.
+    /// If the call is late by more than half a probe timeout, this node treats the delay as a stall
+    /// of its own process and postpones its timeouts.
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
-        let fixed_deadlines = [self.prober.deadline_ms(), self.next_gossip_ms, self.next_push_pull_ms];
+        let fixed_deadlines =
+            [self.prober.deadline_ms(), self.next_gossip_ms, self.next_push_pull_ms];
         let optional_deadlines = [self.relays.deadline_ms(), self.table.deadline_ms()];
         let deadlines = fixed_deadlines.into_iter().chain(optional_deadlines.into_iter().flatten());
         deadlines.min().expect("three deadlines always exist")
@@ -172,7 +179,12 @@ impl Gossip {
     /// # Errors
     /// When the datagram is corrupt, has another version, cluster or kind, or is meant for another
     /// member. It then has no effect; the driver may log it.
-    pub fn handle_packet(&mut self, from: &str, bytes: &[u8], now_ms: u64) -> Result<(), PacketError> {
+    pub fn handle_packet(
+        &mut self,
+        from: &str,
+        bytes: &[u8],
+        now_ms: u64,
+    ) -> Result<(), PacketError> {
         self.postpone_after_stall(now_ms);
         let GossipPacket { sender, body, updates } = wire::decode_packet(bytes)?;
         self.check_sender(sender)?;
@@ -218,24 +230,29 @@ impl Gossip {
         self.rejected_update_count
     }
 
-    /// Returns the estimated round-trip time in ms and the id of each live member that has been measured.
+    /// Returns the estimated round-trip time in ms and the id of each live member that has been
+    /// measured.
     pub fn round_trips(&self) -> impl Iterator<Item = (u64, NodeId)> {
         self.round_trips.all()
     }
 
-    /// Returns the sequence number of the last probe that a live member has acked, and its round-trip time in ms.
+    /// Returns the sequence number of the last probe that a live member has acked, and its
+    /// round-trip time in ms.
     #[must_use]
     pub fn last_round_trip(&self, id: NodeId) -> Option<(u32, u64)> {
         self.round_trips.last(id)
     }
 
-    /// Returns the UDP pings that a member has not acked. Returns `None` if there are none, or if packets are sent over TCP.
+    /// Returns the UDP pings that a member has not acked. Returns `None` if there are none, or if
+    /// packets are sent over TCP.
     #[must_use]
     pub fn unacked_udp_pings(&self, id: NodeId) -> Option<UnackedPings> {
         if self.config.is_tunnelled { None } else { self.unacked_pings.get(id) }
     }
 
-    /// Resets the count of a member's unacked pings. The caller does this when the member may have been down, because missing acks are then no evidence that UDP is blocked. Probes and suspicions are not affected.
+    /// Resets the count of a member's unacked pings. The caller does this when the member may have
+    /// been down, because missing acks are then no evidence that UDP is blocked. Probes and
+    /// suspicions are not affected.
     pub fn reset_unacked_pings(&mut self, id: NodeId) {
         self.unacked_pings.reset(id);
     }
@@ -253,7 +270,9 @@ impl Gossip {
 
     /// Postpones all deadlines if the driver calls much later than it should have.
     ///
-    /// While the process was stalled it could not read acks, so it would wrongly suspect healthy members. Probes, relayed probes and suspicions get the lost time plus one probe timeout, in which the driver can read the packets that wait in the sockets.
+    /// While the process was stalled it could not read acks, so it would wrongly suspect healthy
+    /// members. Probes, relayed probes and suspicions get the lost time plus one probe timeout, in
+    /// which the driver can read the packets that wait in the sockets.
     pub(super) fn postpone_after_stall(&mut self, now_ms: u64) {
         let late_ms = now_ms.saturating_sub(self.next_deadline_ms());
         if late_ms > self.config.probe_timeout_ms / 2 {
@@ -267,12 +286,14 @@ impl Gossip {
             self.health.worsen();
             self.round_trips.record_stall(late_ms);
 
-            // The expiry of dead members is not postponed. Otherwise a machine that resumes from suspend would gossip about members that all other nodes have already removed.
+            // The expiry of dead members is not postponed. Otherwise a machine that resumes from
+            // suspend would gossip about members that all other nodes have already removed.
             self.table.remove_expired(now_ms);
         }
     }
 
-    /// Rejects a sender that has this node's id or belongs to another cluster. A hidden node also rejects senders without a cluster.
+    /// Rejects a sender that has this node's id or belongs to another cluster. A hidden node also
+    /// rejects senders without a cluster.
     pub(super) fn check_sender(&self, sender: SenderIdentity) -> Result<(), PacketError> {
         let own = self.table.own();
         if sender.id == own.id {
@@ -295,11 +316,18 @@ impl Gossip {
     /// Handles the ping, ping-req, ack or nack of a packet that came from the address `from`.
     fn handle_probe_message(&mut self, from: &str, sender: NodeId, body: PacketBody, now_ms: u64) {
         match body {
-            PacketBody::Ping { seq, .. } => self.send(from.to_owned(), sender, PacketBody::Ack { seq }, now_ms),
+            PacketBody::Ping { seq, .. } => {
+                self.send(from.to_owned(), sender, PacketBody::Ack { seq }, now_ms)
+            }
             PacketBody::PingReq { seq, target, addr } => {
                 let requester = ProbeRequester { addr: from.to_owned(), id: sender, seq };
                 let known_addr = self.table.get(target).map(|member| member.peer_addr.clone());
-                self.relay_probe(requester, target, known_addr.unwrap_or_else(|| addr.to_string()), now_ms);
+                self.relay_probe(
+                    requester,
+                    target,
+                    known_addr.unwrap_or_else(|| addr.to_string()),
+                    now_ms,
+                );
             }
             PacketBody::Ack { seq } => {
                 self.unacked_pings.reset(sender);
@@ -307,7 +335,12 @@ impl Gossip {
                 if self.prober.on_ack(seq, sender) {
                     self.health.improve();
                 } else if let Some(requester) = self.relays.on_ack(seq, sender) {
-                    self.send(requester.addr, requester.id, PacketBody::Ack { seq: requester.seq }, now_ms);
+                    self.send(
+                        requester.addr,
+                        requester.id,
+                        PacketBody::Ack { seq: requester.seq },
+                        now_ms,
+                    );
                 }
             }
             PacketBody::Nack { seq } => self.prober.on_nack(seq, sender),
@@ -318,7 +351,8 @@ impl Gossip {
     /// Sends a packet to a member at the address `to`, and piggybacks as many updates as fit.
     pub(super) fn send(&mut self, to: String, receiver_id: NodeId, body: PacketBody, now_ms: u64) {
         if to == self.config.identity.peer_addr {
-            // The receiver is a former member whose address this node has taken over. The packet would only come back to this node.
+            // The receiver is a former member whose address this node has taken over. The packet
+            // would only come back to this node.
             return;
         }
 
@@ -327,12 +361,15 @@ impl Gossip {
             self.unacked_pings.record_ping(receiver_id, now_ms);
         }
 
-        let mut writer = wire::GossipEncoder::packet(self.as_sender(), body, self.config.packet_bytes);
+        let mut writer =
+            wire::GossipEncoder::packet(self.as_sender(), body, self.config.packet_bytes);
         let cluster = receiver.and_then(|member| member.cluster);
 
         // Write the mandatory updates first, and remember which of them fit.
         let mut included_ids = self.mandatory_updates(receiver, body);
-        included_ids.retain(|id| self.table.update_for(*id, now_ms).is_some_and(|update| writer.push(&update)));
+        included_ids.retain(|id| {
+            self.table.update_for(*id, now_ms).is_some_and(|update| writer.push(&update))
+        });
 
         // Fill the rest of the packet with queued broadcasts.
         let limit = self.config.transmit_multiplier * config::log_scale(self.table.live_count());
@@ -354,12 +391,17 @@ impl Gossip {
 
     /// Returns the members whose updates a packet includes even if no broadcast is queued for them.
     ///
-    /// If the receiver is not alive in the member table, its own update comes first, so that it can refute that state (the buddy system, Lifeguard §IV-C). A ping also includes the sender's update, so every member has an entry for this node after one pass of probes.
+    /// If the receiver is not alive in the member table, its own update comes first, so that it can
+    /// refute that state (the buddy system, Lifeguard §IV-C). A ping also includes the sender's
+    /// update, so every member has an entry for this node after one pass of probes.
     fn mandatory_updates(&self, receiver: Option<&GossipMember>, body: PacketBody) -> Vec<NodeId> {
         let not_alive = receiver.filter(|member| member.state != GossipState::Alive);
         let own = match body {
             PacketBody::Ping { .. } => Some(self.table.own().id),
-            PacketBody::PingReq { .. } | PacketBody::Ack { .. } | PacketBody::Nack { .. } | PacketBody::Gossip => None,
+            PacketBody::PingReq { .. }
+            | PacketBody::Ack { .. }
+            | PacketBody::Nack { .. }
+            | PacketBody::Gossip => None,
         };
         not_alive.map(|member| member.id).into_iter().chain(own).collect()
     }

@@ -1,4 +1,5 @@
-//! Runs the periodic work of a gossip node: probes, indirect probes, suspicion timeouts and gossip rounds.
+//! Runs the periodic work of a gossip node: probes, indirect probes, suspicion timeouts and gossip
+//! rounds.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +38,8 @@ impl Gossip {
         }
 
         // Drop the measurements of members that are no longer live, or no longer in the table.
-        self.round_trips.retain(|id| self.table.get(id).is_some_and(|member| member.state.is_live()));
+        self.round_trips
+            .retain(|id| self.table.get(id).is_some_and(|member| member.state.is_live()));
         self.unacked_pings.retain(|id| self.table.get(id).is_some());
 
         // A node that has left keeps its timer running, but probes no other member.
@@ -57,20 +59,39 @@ impl Gossip {
         }
     }
 
-    /// Pings `target` on behalf of the member that sent a ping-req. Sends that member a nack at once if too many relayed probes are already in flight.
-    pub(super) fn relay_probe(&mut self, requester: ProbeRequester, target: NodeId, addr: String, now_ms: u64) {
+    /// Pings `target` on behalf of the member that sent a ping-req. Sends that member a nack at
+    /// once if too many relayed probes are already in flight.
+    pub(super) fn relay_probe(
+        &mut self,
+        requester: ProbeRequester,
+        target: NodeId,
+        addr: String,
+        now_ms: u64,
+    ) {
         let seq = self.take_seq();
         if self.relays.begin(seq, target, requester.clone(), now_ms, self.config.probe_timeout_ms) {
             self.send(addr, target, PacketBody::Ping { seq, target }, now_ms);
         } else {
-            self.send(requester.addr, requester.id, PacketBody::Nack { seq: requester.seq }, now_ms);
+            self.send(
+                requester.addr,
+                requester.id,
+                PacketBody::Nack { seq: requester.seq },
+                now_ms,
+            );
         }
     }
 
-    /// Sends a nack for each relayed probe whose target has not acked in time. The nack shows the requester that its own network works. Without the nack, the requester would worsen its local health score.
+    /// Sends a nack for each relayed probe whose target has not acked in time. The nack shows the
+    /// requester that its own network works. Without the nack, the requester would worsen its local
+    /// health score.
     pub(super) fn send_nacks(&mut self, now_ms: u64) {
         for requester in self.relays.take_due_nacks(now_ms) {
-            self.send(requester.addr, requester.id, PacketBody::Nack { seq: requester.seq }, now_ms);
+            self.send(
+                requester.addr,
+                requester.id,
+                PacketBody::Nack { seq: requester.seq },
+                now_ms,
+            );
         }
     }
 
@@ -109,8 +130,14 @@ impl Gossip {
         Some((self.take_seq(), ProbeTarget { id, incarnation }))
     }
 
-    /// Marks the target of a failed probe as a suspect. Also worsens the local health score, once for the probe and once for each missing nack, because the fault may be on this node (Lifeguard §IV-A).
-    fn on_probe_failure(&mut self, ProbeFailure { target, missing_nacks }: ProbeFailure, now_ms: u64) {
+    /// Marks the target of a failed probe as a suspect. Also worsens the local health score, once
+    /// for the probe and once for each missing nack, because the fault may be on this node
+    /// (Lifeguard §IV-A).
+    fn on_probe_failure(
+        &mut self,
+        ProbeFailure { target, missing_nacks }: ProbeFailure,
+        now_ms: u64,
+    ) {
         self.counters.probe_failures += 1;
         self.health.worsen();
         for _ in 0..missing_nacks {
@@ -121,9 +148,12 @@ impl Gossip {
         self.merge_local_status(target, ReportedStatus::Suspect { confirmers }, now_ms);
     }
 
-    /// Pings one random member that is marked dead, so that the two sides of a healed partition find each other again.
+    /// Pings one random member that is marked dead, so that the two sides of a healed partition
+    /// find each other again.
     ///
-    /// The ping includes the update that marks the member dead. If the member is running, its ack carries a refutation. This ping is not a probe, so a missing ack has no effect. Members whose address now belongs to a live member are skipped.
+    /// The ping includes the update that marks the member dead. If the member is running, its ack
+    /// carries a refutation. This ping is not a probe, so a missing ack has no effect. Members
+    /// whose address now belongs to a live member are skipped.
     fn ping_dead_member(&mut self, now_ms: u64) {
         let mut dead = self.table.other_ids(|state| state == GossipState::Dead);
         dead.retain(|id| !self.table.is_address_taken_over(*id));
@@ -133,7 +163,8 @@ impl Gossip {
         }
     }
 
-    /// Records a state that this node has determined itself (suspect or dead), by merging it like an update from another member.
+    /// Records a state that this node has determined itself (suspect or dead), by merging it like
+    /// an update from another member.
     fn merge_local_status(&mut self, target: ProbeTarget, status: ReportedStatus, now_ms: u64) {
         let ProbeTarget { id, incarnation } = target;
         // The member may have been removed from the table during the probe.

@@ -23,7 +23,8 @@ use super::limits::MAX_MEMBERS;
 /// The order of the probes, and the current probe.
 #[derive(Clone, Debug)]
 pub(super) struct ProbeScheduler {
-    /// The members to probe in the current round-robin pass, in order. There are no duplicates, and at most [`MAX_MEMBERS`]. Some may no longer be live.
+    /// The members to probe in the current round-robin pass, in order. There are no duplicates, and
+    /// at most [`MAX_MEMBERS`]. Some may no longer be live.
     probe_order: Vec<NodeId>,
     /// The number of members at the front of the list that this pass has already probed or skipped.
     probed_count: usize,
@@ -38,7 +39,8 @@ struct ActiveProbe {
     stage: ProbeStage,
 }
 
-/// The probed member, with its incarnation when the probe began. If the member has raised its incarnation since, a failed probe must not make the new incarnation a suspect.
+/// The probed member, with its incarnation when the probe began. If the member has raised its
+/// incarnation since, a failed probe must not make the new incarnation a suspect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ProbeTarget {
     pub(super) id: NodeId,
@@ -49,7 +51,8 @@ pub(super) struct ProbeTarget {
 enum ProbeStage {
     /// Only the target was pinged. Indirect probes start if it has not acked by `until_ms`.
     Direct { until_ms: u64 },
-    /// A ping-req was sent to each of `helpers`. The second set has the helpers that have sent neither an ack nor a nack yet.
+    /// A ping-req was sent to each of `helpers`. The second set has the helpers that have sent
+    /// neither an ack nor a nack yet.
     Indirect { helpers: BTreeSet<NodeId>, unresponsive: BTreeSet<NodeId> },
 }
 
@@ -64,7 +67,12 @@ pub(super) struct ProbeFailure {
 impl ProbeScheduler {
     /// Creates a prober whose first period begins at `first_ms`.
     pub(super) fn new(first_ms: u64) -> ProbeScheduler {
-        ProbeScheduler { probe_order: Vec::new(), probed_count: 0, period_ends_ms: first_ms, probe: None }
+        ProbeScheduler {
+            probe_order: Vec::new(),
+            probed_count: 0,
+            period_ends_ms: first_ms,
+            probe: None,
+        }
     }
 
     /// Returns the next deadline: the start of the indirect probes, or the end of the period.
@@ -98,7 +106,8 @@ impl ProbeScheduler {
         self.probe_order.first().copied()
     }
 
-    /// Inserts a new member into the current round-robin pass at a random position (SWIM §4.3). If the list is full, the member is first probed in the next pass.
+    /// Inserts a new member into the current round-robin pass at a random position (SWIM §4.3). If
+    /// the list is full, the member is first probed in the next pass.
     pub(super) fn insert(&mut self, id: NodeId, prng: &mut Prng) {
         if self.probe_order.contains(&id) || self.probe_order.len() >= MAX_MEMBERS {
             return;
@@ -154,9 +163,14 @@ impl ProbeScheduler {
         is_acked
     }
 
-    /// Handles a nack: the member that was sent a ping-req is reachable, but has no ack from the target.
+    /// Handles a nack: the member that was sent a ping-req is reachable, but has no ack from the
+    /// target.
     pub(super) fn on_nack(&mut self, seq: u32, sender: NodeId) {
-        if let Some(ActiveProbe { seq: probe_seq, stage: ProbeStage::Indirect { unresponsive, .. }, .. }) = &mut self.probe
+        if let Some(ActiveProbe {
+            seq: probe_seq,
+            stage: ProbeStage::Indirect { unresponsive, .. },
+            ..
+        }) = &mut self.probe
             && *probe_seq == seq
         {
             unresponsive.remove(&sender);
@@ -248,7 +262,8 @@ mod tests {
     #[test]
     fn only_the_target_and_the_helpers_can_answer() {
         let mut prober = ProbeScheduler::new(0);
-        let begin_period = |prober: &mut ProbeScheduler| prober.begin_period(Some((7, TARGET)), 0, 200, 500);
+        let begin_period =
+            |prober: &mut ProbeScheduler| prober.begin_period(Some((7, TARGET)), 0, 200, 500);
         begin_period(&mut prober);
         assert!(!prober.on_ack(8, NodeId(1)), "another probe's number");
         assert!(!prober.on_ack(7, NodeId(2)), "nobody was asked to help");

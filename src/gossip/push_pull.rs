@@ -1,23 +1,31 @@
-//! Exchanges whole member tables over a stream (memberlist's push-pull), to join a cluster and to repair missed updates. The receiver merges the request before it replies, so both nodes have the same table afterwards.
+//! Exchanges whole member tables over a stream (memberlist's push-pull), to join a cluster and to
+//! repair missed updates. The receiver merges the request before it replies, so both nodes have the
+//! same table afterwards.
 
 use bytes::Bytes;
 
 use crate::types::{ClusterId, NodeId};
 
 use super::member::{GossipState, MemberUpdate, are_clusters_compatible};
-use super::message::{PushPullDirection, PacketError, PushPullMessage, SenderIdentity};
+use super::message::{PacketError, PushPullDirection, PushPullMessage, SenderIdentity};
 use super::node::Gossip;
 use super::wire::{self, GossipEncoder};
 
 impl Gossip {
     /// Handles a push-pull request, and returns the reply to send on the same stream.
     ///
-    /// If the sender has this node's id, the reply contains only this node's address and start time. From those, the sender determines whether it has dialed itself or a duplicate process, and which of the two processes started first.
+    /// If the sender has this node's id, the reply contains only this node's address and start
+    /// time. From those, the sender determines whether it has dialed itself or a duplicate process,
+    /// and which of the two processes started first.
     ///
     /// # Errors
     /// When the request is corrupt, has another version or cluster, or is a reply. It then has no
     /// effect, and the driver closes the stream.
-    pub fn handle_push_pull_request(&mut self, bytes: &[u8], now_ms: u64) -> Result<Bytes, PacketError> {
+    pub fn handle_push_pull_request(
+        &mut self,
+        bytes: &[u8],
+        now_ms: u64,
+    ) -> Result<Bytes, PacketError> {
         self.postpone_after_stall(now_ms);
         let PushPullMessage { direction, sender, updates } = wire::decode_push_pull(bytes)?;
         if direction == PushPullDirection::Reply {
@@ -26,7 +34,8 @@ impl Gossip {
 
         if sender.id == self.config.identity.id {
             if let Some(at) = self.older_duplicate_addr(sender, &updates) {
-                // The request claims that the other process started first. Only a reply counts as proof of a duplicate, so send that process a request of our own.
+                // The request claims that the other process started first. Only a reply counts as
+                // proof of a duplicate, so send that process a request of our own.
                 self.query_duplicate(at, now_ms);
             }
             return Ok(self.encode_identity(PushPullDirection::Reply, now_ms));
@@ -37,10 +46,12 @@ impl Gossip {
         Ok(self.encode_table(PushPullDirection::Reply, sender.cluster, now_ms))
     }
 
-    /// Handles the reply to this node's push-pull request. Returns the id and cluster of the sender, which is this node itself if it dialed its own address.
+    /// Handles the reply to this node's push-pull request. Returns the id and cluster of the
+    /// sender, which is this node itself if it dialed its own address.
     ///
     /// # Errors
-    /// When the reply is corrupt, has another version or cluster, is a request, or comes from an older process with this node's identity. It then has no effect.
+    /// When the reply is corrupt, has another version or cluster, is a request, or comes from an
+    /// older process with this node's identity. It then has no effect.
     pub fn handle_push_pull_reply(
         &mut self,
         bytes: &[u8],
@@ -65,7 +76,8 @@ impl Gossip {
         Ok((sender.id, sender.cluster))
     }
 
-    /// Sends a push-pull request to the address `to`, to find out whether the process there also runs with this node's identity.
+    /// Sends a push-pull request to the address `to`, to find out whether the process there also
+    /// runs with this node's identity.
     pub(super) fn query_duplicate(&mut self, to: String, now_ms: u64) {
         let request = self.encode_identity(PushPullDirection::Request, now_ms);
         self.outbox.queue_push_pull(to, request);
@@ -81,16 +93,23 @@ impl Gossip {
         writer.finish()
     }
 
-    /// Returns the sender's address if it is another process with this node's identity, and started first.
-    fn older_duplicate_addr(&self, sender: SenderIdentity, updates: &[MemberUpdate]) -> Option<String> {
+    /// Returns the sender's address if it is another process with this node's identity, and started
+    /// first.
+    fn older_duplicate_addr(
+        &self,
+        sender: SenderIdentity,
+        updates: &[MemberUpdate],
+    ) -> Option<String> {
         let own = &self.config.identity;
         let update = updates.iter().find(|update| update.id == own.id && sender.id == own.id)?;
         self.conflicting_addr(update).filter(|_| update.incarnation < own.incarnation)
     }
 
-    /// Returns the address in an update about this node, if that address differs from this node's own.
+    /// Returns the address in an update about this node, if that address differs from this node's
+    /// own.
     ///
-    /// Compares the advertised peer address first, and then the socket address: a cloned machine may advertise the same host name while it has another IP address.
+    /// Compares the advertised peer address first, and then the socket address: a cloned machine
+    /// may advertise the same host name while it has another IP address.
     pub(super) fn conflicting_addr(&self, update: &MemberUpdate) -> Option<String> {
         let own = &self.config.identity;
         let other = &update.metadata;
@@ -106,7 +125,9 @@ impl Gossip {
         self.next_push_pull_ms = self.next_push_pull_ms.min(retry_ms);
     }
 
-    /// Starts a push-pull exchange with the node at `to`; `cluster` is that node's cluster, if known. A hidden node sends no updates, so that the receiver does not add it to its member table.
+    /// Starts a push-pull exchange with the node at `to`; `cluster` is that node's cluster, if
+    /// known. A hidden node sends no updates, so that the receiver does not add it to its member
+    /// table.
     pub(super) fn request_push_pull(
         &mut self,
         to: String,
@@ -133,9 +154,16 @@ impl Gossip {
     }
 
     /// Returns a message with all updates that a member of `cluster` may receive.
-    fn encode_table(&self, direction: PushPullDirection, cluster: Option<ClusterId>, now_ms: u64) -> Bytes {
+    fn encode_table(
+        &self,
+        direction: PushPullDirection,
+        cluster: Option<ClusterId>,
+        now_ms: u64,
+    ) -> Bytes {
         let mut writer = GossipEncoder::push_pull(self.as_sender(), direction);
-        for member in self.table.members().filter(|member| are_clusters_compatible(member.cluster, cluster)) {
+        for member in
+            self.table.members().filter(|member| are_clusters_compatible(member.cluster, cluster))
+        {
             if let Some(update) = self.table.update_for(member.id, now_ms) {
                 let fits = writer.push(&update);
                 assert!(fits, "a whole table fits into its message");

@@ -126,7 +126,8 @@ fn all_running_members_agree_after_the_faults_end() {
         net.loss_percent = 0;
         net.run(40_000);
         for id in (1..=6).map(NodeId) {
-            let state = if net.ids().contains(&id) { GossipState::Alive } else { GossipState::Dead };
+            let state =
+                if net.ids().contains(&id) { GossipState::Alive } else { GossipState::Dead };
             assert!(all_see(&net, id, state), "seed {seed}: {} is not {state:?}", label(id));
         }
     }

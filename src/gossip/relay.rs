@@ -1,4 +1,6 @@
-//! Pings members on behalf of other members: the helper's side of an indirect probe (SWIM §3.1, with the nacks of Lifeguard §IV-A). The requester sends a ping-req to a helper when its own ping of the target has timed out.
+//! Pings members on behalf of other members: the helper's side of an indirect probe (SWIM §3.1,
+//! with the nacks of Lifeguard §IV-A). The requester sends a ping-req to a helper when its own ping
+//! of the target has timed out.
 //!
 //! ```text
 //!  requester          helper            target
@@ -14,7 +16,8 @@ use std::collections::BTreeMap;
 
 use crate::types::NodeId;
 
-/// The maximum number of concurrent relayed probes. A ping-req beyond the limit gets a nack at once, which correctly reports that this node is reachable and has no ack from the target.
+/// The maximum number of concurrent relayed probes. A ping-req beyond the limit gets a nack at
+/// once, which correctly reports that this node is reachable and has no ack from the target.
 const MAX_RELAYS: usize = 256;
 
 /// The member that sent a ping-req, and the sequence number that the ack or nack to it must carry.
@@ -25,7 +28,8 @@ pub(super) struct ProbeRequester {
     pub(super) seq: u32,
 }
 
-/// The probes that this node runs for other members, keyed by the sequence number of this node's own ping.
+/// The probes that this node runs for other members, keyed by the sequence number of this node's
+/// own ping.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RelayedProbes {
     relays: BTreeMap<u32, RelayedProbe>,
@@ -35,7 +39,8 @@ pub(super) struct RelayedProbes {
 struct RelayedProbe {
     requester: ProbeRequester,
     target: NodeId,
-    /// The time at which to send a nack if the target has not acked. `None` after the nack was sent.
+    /// The time at which to send a nack if the target has not acked. `None` after the nack was
+    /// sent.
     nack_at_ms: Option<u64>,
     expires_ms: u64,
 }
@@ -54,13 +59,15 @@ impl RelayedProbes {
             return false;
         }
         let nack_at_ms = Some(now_ms + timeout_ms * 4 / 5);
-        // After four probe timeouts, a healthy requester's probe period has ended, so a later ack would be useless to it.
+        // After four probe timeouts, a healthy requester's probe period has ended, so a later ack
+        // would be useless to it.
         let expires_ms = now_ms + 4 * timeout_ms;
         self.relays.insert(seq, RelayedProbe { requester, target, nack_at_ms, expires_ms });
         true
     }
 
-    /// Handles an ack. If it completes a relayed probe, returns the requester to which the ack must be forwarded.
+    /// Handles an ack. If it completes a relayed probe, returns the requester to which the ack must
+    /// be forwarded.
     pub(super) fn on_ack(&mut self, seq: u32, sender: NodeId) -> Option<ProbeRequester> {
         if self.relays.get(&seq)?.target != sender {
             return None;
@@ -68,7 +75,8 @@ impl RelayedProbes {
         self.relays.remove(&seq).map(|relay| relay.requester)
     }
 
-    /// Returns the requesters to which a nack is now due, each only once, and drops the expired probes.
+    /// Returns the requesters to which a nack is now due, each only once, and drops the expired
+    /// probes.
     pub(super) fn take_due_nacks(&mut self, now_ms: u64) -> Vec<ProbeRequester> {
         let mut nacks = Vec::new();
         for relay in self.relays.values_mut() {

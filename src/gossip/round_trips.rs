@@ -1,9 +1,13 @@
-//! Estimates the round-trip time to other members from their acks, including acks that arrive after the probe has timed out.
+//! Estimates the round-trip time to other members from their acks, including acks that arrive after
+//! the probe has timed out.
 //!
 //! Three rules keep pauses from inflating the estimate:
 //! - The estimate is the smaller of a member's last two samples, so a single delay is ignored.
-//! - A member that resumes from a pause acks all its pings at once. Only the first of those acks gives a sample.
-//! - If this node stalled, the ack may have waited in its socket. The true round trip then lies between the measured time minus the stall and the measured time. The sample is the value in that range that is closest to the previous sample.
+//! - A member that resumes from a pause acks all its pings at once. Only the first of those acks
+//!   gives a sample.
+//! - If this node stalled, the ack may have waited in its socket. The true round trip then lies
+//!   between the measured time minus the stall and the measured time. The sample is the value in
+//!   that range that is closest to the previous sample.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +20,8 @@ const MAX_PINGS: usize = 64;
 pub(super) struct RoundTripTracker {
     /// The pings that wait for an ack, oldest first.
     pings: VecDeque<SentPing>,
-    /// For each member: its last two samples in ms, older first, and the sequence number of the ping that gave the newer sample.
+    /// For each member: its last two samples in ms, older first, and the sequence number of the
+    /// ping that gave the newer sample.
     samples: BTreeMap<NodeId, ([u64; 2], u32)>,
 }
 
@@ -25,7 +30,8 @@ struct SentPing {
     seq: u32,
     target: NodeId,
     sent_ms: u64,
-    /// The longest stall of this node since the ping was sent. An ack that arrives during a stall is read when the stall ends, so it waited at most this long.
+    /// The longest stall of this node since the ping was sent. An ack that arrives during a stall
+    /// is read when the stall ends, so it waited at most this long.
     stall_ms: u64,
 }
 
@@ -41,18 +47,21 @@ impl RoundTripTracker {
         let ping = self.pings.iter().find(|ping| (ping.seq, ping.target) == (seq, sender));
         let Some(&SentPing { sent_ms, stall_ms, .. }) = ping else { return };
 
-        // A member that resumes from a pause acks all its pings at once. Drop the other pings, so that the pause gives only one sample.
+        // A member that resumes from a pause acks all its pings at once. Drop the other pings, so
+        // that the pause gives only one sample.
         self.pings.retain(|ping| ping.target != sender);
 
         let (samples, last_seq) = self.samples.entry(sender).or_default();
-        // Up to `stall_ms` of the measured time may be this node's own stall. Within that range, stay as close as possible to the previous sample.
+        // Up to `stall_ms` of the measured time may be this node's own stall. Within that range,
+        // stay as close as possible to the previous sample.
         let took_ms = now_ms.saturating_sub(sent_ms);
         let sample_ms = samples[1].clamp(took_ms.saturating_sub(stall_ms), took_ms);
         *samples = [samples[1], sample_ms];
         *last_seq = seq;
     }
 
-    /// Records that this node's process did not run for `stall_ms`, which may have delayed the acks of all pending pings.
+    /// Records that this node's process did not run for `stall_ms`, which may have delayed the acks
+    /// of all pending pings.
     pub(super) fn record_stall(&mut self, stall_ms: u64) {
         self.pings.iter_mut().for_each(|ping| ping.stall_ms = ping.stall_ms.max(stall_ms));
     }

@@ -1,4 +1,5 @@
-//! Runs the golden scripts in `testscripts`. Each script drives a few gossip nodes on a deterministic network, and its expected output shows one behaviour.
+//! Runs the golden scripts in `testscripts`. Each script drives a few gossip nodes on a
+//! deterministic network, and its expected output shows one behaviour.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -12,7 +13,7 @@ use crate::types::{ClusterId, NodeId};
 use super::config::{Config, GossipIdentity};
 use super::member::{MemberMetadata, MemberUpdate, ReportedStatus};
 use super::message::{PacketBody, SenderIdentity};
-use super::testing::{TestNetwork, DisplayMember, addr, addr_text, identity, label};
+use super::testing::{DisplayMember, TestNetwork, addr, addr_text, identity, label};
 use super::wire::GossipEncoder;
 
 test_each_path! { in "src/gossip/testscripts" => run_script }
@@ -57,7 +58,8 @@ impl ScriptRunner {
         Ok(match command {
             // members NODE: prints the node's member table.
             "members" => {
-                let lines = gossip.members().map(|member| format!("    {}\n", DisplayMember(member)));
+                let lines =
+                    gossip.members().map(|member| format!("    {}\n", DisplayMember(member)));
                 format!("{} knows:\n{}", label(id), lines.collect::<String>())
             }
             // member NODE OF: prints the node's entry for the member OF.
@@ -120,7 +122,8 @@ impl ScriptRunner {
             }
             // leave NODE: makes the node announce that it leaves permanently; it continues to run.
             "leave" => self.net.call(node(args)?, |gossip, now_ms| gossip.leave(now_ms)),
-            // tell NODE SUBJECT STATE INCARNATION [cluster=N]: sends the node one update about SUBJECT.
+            // tell NODE SUBJECT STATE INCARNATION [cluster=N]: sends the node one update about
+            // SUBJECT.
             "tell" => self.send_update(args)?,
             // flood NODE COUNT: sends the node updates about COUNT unknown members.
             "flood" => self.flood(args)?,
@@ -191,7 +194,8 @@ impl ScriptRunner {
     fn flood(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
         let receiver = node(args)?;
         let count = number(args)?;
-        let updates = (1001..=1000 + count).map(|id| update(NodeId(id), 0, ReportedStatus::Alive, None));
+        let updates =
+            (1001..=1000 + count).map(|id| update(NodeId(id), 0, ReportedStatus::Alive, None));
         for updates in updates.collect::<Vec<_>>().chunks(10) {
             self.inject(receiver, updates);
         }
@@ -208,7 +212,12 @@ impl ScriptRunner {
     }
 }
 
-fn update(id: NodeId, incarnation: u64, status: ReportedStatus, cluster: Option<ClusterId>) -> MemberUpdate {
+fn update(
+    id: NodeId,
+    incarnation: u64,
+    status: ReportedStatus,
+    cluster: Option<ClusterId>,
+) -> MemberUpdate {
     let GossipIdentity { name, addr, peer_addr, rpc_addr, .. } = identity(id.0);
     MemberUpdate {
         id,

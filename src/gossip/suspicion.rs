@@ -1,4 +1,5 @@
-//! Computes how long a suspected member has to refute the suspicion before it is declared dead: Lifeguard's LHA-Suspicion (§IV-B).
+//! Computes how long a suspected member has to refute the suspicion before it is declared dead:
+//! Lifeguard's LHA-Suspicion (§IV-B).
 //!
 //! A failed probe may be the fault of the prober. So a suspicion starts with the longest timeout,
 //! and each further member whose own probe fails shortens it. With C independent confirmations out
@@ -15,7 +16,7 @@ use std::collections::BTreeSet;
 use crate::types::NodeId;
 
 use super::config::{Config, log_scale};
-use super::limits::{MAX_CONFIRMERS, MAX_CONFIRMATIONS};
+use super::limits::{MAX_CONFIRMATIONS, MAX_CONFIRMERS};
 
 /// `1000 x log(C + 1) / log(K + 1)`, by K and then C: how far C confirmations move the timeout from
 /// the longest to the shortest. It is a table because floating point may differ between machines.
@@ -30,21 +31,27 @@ pub(super) struct SuspicionTimer {
     max_ms: u64,
     /// K: the number of members that could confirm, at most [`MAX_CONFIRMATIONS`].
     expected_confirmations: usize,
-    /// The members whose own probes of the suspect failed, including the one that raised the suspicion. Never empty, at most [`MAX_CONFIRMERS`].
+    /// The members whose own probes of the suspect failed, including the one that raised the
+    /// suspicion. Never empty, at most [`MAX_CONFIRMERS`].
     confirmers: BTreeSet<NodeId>,
 }
 
 impl SuspicionTimer {
-    /// Starts a suspicion. `member_count` is the size of the cluster, with this node and the suspect.
+    /// Starts a suspicion. `member_count` is the size of the cluster, with this node and the
+    /// suspect.
     pub(super) fn new(
         confirmers: BTreeSet<NodeId>,
         now_ms: u64,
         member_count: usize,
         config: &Config,
     ) -> SuspicionTimer {
-        assert!((1..=MAX_CONFIRMERS).contains(&confirmers.len()), "a suspicion has 1 to 4 accusers");
-        let min_ms =
-            config.suspicion_multiplier * u64::from(log_scale(member_count)) * config.probe_interval_ms;
+        assert!(
+            (1..=MAX_CONFIRMERS).contains(&confirmers.len()),
+            "a suspicion has 1 to 4 accusers"
+        );
+        let min_ms = config.suspicion_multiplier
+            * u64::from(log_scale(member_count))
+            * config.probe_interval_ms;
         SuspicionTimer {
             began_ms: now_ms,
             min_ms,
@@ -76,7 +83,8 @@ impl SuspicionTimer {
         self.began_ms + self.max_ms - (self.max_ms - self.min_ms) * share / 1000
     }
 
-    /// Postpones the deadline by `by_ms`, after a stall in which this node could not receive a refutation.
+    /// Postpones the deadline by `by_ms`, after a stall in which this node could not receive a
+    /// refutation.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         self.began_ms += by_ms;
     }

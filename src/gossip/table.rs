@@ -1,4 +1,5 @@
-//! Stores the member table: this node's entry for every known member, with the timer that expires a suspicion or removes a dead member.
+//! Stores the member table: this node's entry for every known member, with the timer that expires a
+//! suspicion or removes a dead member.
 //!
 //! ```text
 //!                 probe fails, or another member reports it
@@ -23,7 +24,9 @@ use crate::types::{ClusterId, NodeId};
 
 use super::config::Config;
 use super::limits::MAX_MEMBERS;
-use super::member::{GossipMember, GossipState, MemberUpdate, ReportedStatus, are_clusters_compatible};
+use super::member::{
+    GossipMember, GossipState, MemberUpdate, ReportedStatus, are_clusters_compatible,
+};
 use super::probe::ProbeTarget;
 use super::suspicion::SuspicionTimer;
 
@@ -42,7 +45,8 @@ struct MemberRecord {
     timed_state: TimedState,
 }
 
-/// The state of a member, with the timer for its next transition: from suspect to dead, or from dead or left to removed.
+/// The state of a member, with the timer for its next transition: from suspect to dead, or from
+/// dead or left to removed.
 #[derive(Clone, Debug)]
 enum TimedState {
     Alive,
@@ -87,11 +91,13 @@ impl MemberTable {
 
     /// Returns the ids of the members, except this node, whose state satisfies the predicate.
     pub(super) fn other_ids(&self, matches_state: impl Fn(GossipState) -> bool) -> Vec<NodeId> {
-        let others = self.members().filter(|member| member.id != self.own_id && matches_state(member.state));
+        let others =
+            self.members().filter(|member| member.id != self.own_id && matches_state(member.state));
         others.map(|member| member.id).collect()
     }
 
-    /// Returns the number of live members, including this node: n in the formulas of SWIM and Lifeguard.
+    /// Returns the number of live members, including this node: n in the formulas of SWIM and
+    /// Lifeguard.
     pub(super) fn live_count(&self) -> usize {
         self.members().filter(|member| member.state.is_live()).count()
     }
@@ -103,10 +109,12 @@ impl MemberTable {
         live.any(|member| Some(&member.peer_addr) == addr)
     }
 
-    /// Builds the update to send about member `id`. Returns `None` if the member is unknown, or is dead or left and has expired.
+    /// Builds the update to send about member `id`. Returns `None` if the member is unknown, or is
+    /// dead or left and has expired.
     pub(super) fn update_for(&self, id: NodeId, now_ms: u64) -> Option<MemberUpdate> {
         let MemberRecord { member, timed_state } = self.entries.get(&id)?;
-        let remaining_ms = |at_ms: u64| at_ms.saturating_sub(now_ms).min(u64::from(u32::MAX)) as u32;
+        let remaining_ms =
+            |at_ms: u64| at_ms.saturating_sub(now_ms).min(u64::from(u32::MAX)) as u32;
 
         let status = match timed_state {
             TimedState::Alive => ReportedStatus::Alive,
@@ -121,13 +129,22 @@ impl MemberTable {
             }
         };
 
-        let update =
-            MemberUpdate { id, incarnation: member.incarnation, status, metadata: member.metadata() };
+        let update = MemberUpdate {
+            id,
+            incarnation: member.incarnation,
+            status,
+            metadata: member.metadata(),
+        };
         (!update.is_expired()).then_some(update)
     }
 
     /// Merges an update about another member.
-    pub(super) fn merge(&mut self, update: MemberUpdate, now_ms: u64, config: &Config) -> MergeOutcome {
+    pub(super) fn merge(
+        &mut self,
+        update: MemberUpdate,
+        now_ms: u64,
+        config: &Config,
+    ) -> MergeOutcome {
         assert!(update.id != self.own_id, "an update about this node must be refuted");
         let Some(entry) = self.entries.get_mut(&update.id) else {
             return self.insert_new(update, now_ms, config);
@@ -148,7 +165,8 @@ impl MemberTable {
         }
     }
 
-    /// Applies `change` to this node's own entry. This is the only way in which a node raises its own incarnation.
+    /// Applies `change` to this node's own entry. This is the only way in which a node raises its
+    /// own incarnation.
     pub(super) fn modify_own(&mut self, change: impl FnOnce(&mut GossipMember)) {
         let own = self.entries.get_mut(&self.own_id).expect("a node is in its own table");
         let incarnation = own.member.incarnation;
@@ -187,10 +205,12 @@ impl MemberTable {
 
     /// Removes all members of clusters other than `cluster`.
     pub(super) fn remove_foreign_members(&mut self, cluster: ClusterId) {
-        self.entries.retain(|_, entry| are_clusters_compatible(entry.member.cluster, Some(cluster)));
+        self.entries
+            .retain(|_, entry| are_clusters_compatible(entry.member.cluster, Some(cluster)));
     }
 
-    /// Returns the time at which the next suspicion times out or the next dead or left member is removed.
+    /// Returns the time at which the next suspicion times out or the next dead or left member is
+    /// removed.
     pub(super) fn deadline_ms(&self) -> Option<u64> {
         let others = self.entries.values().filter(|entry| entry.member.id != self.own_id);
         others.filter_map(MemberRecord::deadline_ms).min()
@@ -205,7 +225,8 @@ impl MemberTable {
         }
     }
 
-    /// Inserts a member that is not in the table. If the table is full, a live member evicts the dead or left member that is closest to expiry.
+    /// Inserts a member that is not in the table. If the table is full, a live member evicts the
+    /// dead or left member that is closest to expiry.
     fn insert_new(&mut self, update: MemberUpdate, now_ms: u64, config: &Config) -> MergeOutcome {
         if update.is_expired() {
             return MergeOutcome::Stale;
@@ -241,19 +262,22 @@ impl MemberTable {
             }
         };
 
-        self.entries.insert(update.id, MemberRecord { member: update.into_member(now_ms), timed_state });
+        self.entries
+            .insert(update.id, MemberRecord { member: update.into_member(now_ms), timed_state });
     }
 
     /// Returns the dead or left member whose entry would be removed next.
     fn next_to_expire(&self) -> Option<NodeId> {
         let others = self.entries.values().filter(|entry| entry.member.id != self.own_id);
-        let expiry_times = others.filter_map(|entry| Some((entry.forget_at_ms()?, entry.member.id)));
+        let expiry_times =
+            others.filter_map(|entry| Some((entry.forget_at_ms()?, entry.member.id)));
         expiry_times.min().map(|(_, id)| id)
     }
 }
 
 impl MemberRecord {
-    /// Merges an update that has the same incarnation and state as this entry. Such an update can only add confirmations to a suspicion.
+    /// Merges an update that has the same incarnation and state as this entry. Such an update can
+    /// only add confirmations to a suspicion.
     fn confirm(&mut self, status: &ReportedStatus) -> MergeOutcome {
         if let (TimedState::Suspect(suspicion), ReportedStatus::Suspect { confirmers }) =
             (&mut self.timed_state, status)
@@ -267,7 +291,9 @@ impl MemberRecord {
     fn forget_at_ms(&self) -> Option<u64> {
         match self.timed_state {
             TimedState::Alive | TimedState::Suspect(_) => None,
-            TimedState::Dead { forget_at_ms } | TimedState::Left { forget_at_ms } => Some(forget_at_ms),
+            TimedState::Dead { forget_at_ms } | TimedState::Left { forget_at_ms } => {
+                Some(forget_at_ms)
+            }
         }
     }
 
@@ -349,13 +375,22 @@ mod tests {
     fn a_full_table_replaces_the_dead_member_that_is_forgotten_next() {
         let mut table = table();
         for id in 2..=MAX_MEMBERS as u64 {
-            assert_eq!(table.merge(update(id, 1, ReportedStatus::Alive), 0, &config()), MergeOutcome::Changed);
+            assert_eq!(
+                table.merge(update(id, 1, ReportedStatus::Alive), 0, &config()),
+                MergeOutcome::Changed
+            );
         }
-        assert_eq!(table.merge(update(900, 1, ReportedStatus::Alive), 0, &config()), MergeOutcome::Full);
+        assert_eq!(
+            table.merge(update(900, 1, ReportedStatus::Alive), 0, &config()),
+            MergeOutcome::Full
+        );
         table.merge(update(7, 1, dead(500)), 0, &config());
         table.merge(update(8, 1, dead(400)), 0, &config());
         assert_eq!(table.merge(update(900, 1, dead(500)), 0, &config()), MergeOutcome::Full);
-        assert_eq!(table.merge(update(900, 1, ReportedStatus::Alive), 0, &config()), MergeOutcome::Changed);
+        assert_eq!(
+            table.merge(update(900, 1, ReportedStatus::Alive), 0, &config()),
+            MergeOutcome::Changed
+        );
         assert_eq!(table.get(NodeId(8)), None);
         assert_eq!(table.members().count(), MAX_MEMBERS);
     }

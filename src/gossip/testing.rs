@@ -10,9 +10,9 @@ use crate::prng::Prng;
 use crate::types::NodeId;
 
 use super::config::{Config, GossipIdentity};
-use super::member::{UpdatePrecedence, MemberUpdate};
-use super::message::{PacketBody, GossipPacket};
-use super::{GossipEffect, Gossip, GossipMember, GossipState, wire};
+use super::member::{MemberUpdate, UpdatePrecedence};
+use super::message::{GossipPacket, PacketBody};
+use super::{Gossip, GossipEffect, GossipMember, GossipState, wire};
 
 /// The latency of every message, in milliseconds.
 const LATENCY_MS: u64 = 10;
@@ -26,7 +26,8 @@ pub(super) fn addr_text(host: u64) -> String {
     addr(host).to_string()
 }
 
-/// Resolves a destination, which is a test host name like `n1.mokv:8401` or a socket address as text.
+/// Resolves a destination, which is a test host name like `n1.mokv:8401` or a socket address as
+/// text.
 pub(super) fn resolve(target: &str) -> SocketAddr {
     let host = target.strip_prefix('n').and_then(|it| it.strip_suffix(".mokv:8401")?.parse().ok());
     host.map(addr).or(target.parse().ok()).expect("a known form")
@@ -66,7 +67,8 @@ pub(super) struct TestNetwork {
     next_serial: u64,
     /// The broken one-way links: messages from the first address to the second are lost.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
-    /// The incarnation and state that each node last reported for each member, to check that they only rise.
+    /// The incarnation and state that each node last reported for each member, to check that they
+    /// only rise.
     reported: BTreeMap<(NodeId, NodeId), UpdatePrecedence>,
     log: String,
 }
@@ -164,7 +166,9 @@ impl TestNetwork {
         std::mem::take(&mut self.log)
     }
 
-    /// Executes the next event up to `end_ms`. Returns false if there is none. After a stall, a node ticks before it reads its messages. That is the worst order, because timeouts fire before the waiting acks are seen.
+    /// Executes the next event up to `end_ms`. Returns false if there is none. After a stall, a
+    /// node ticks before it reads its messages. That is the worst order, because timeouts fire
+    /// before the waiting acks are seen.
     fn step(&mut self, end_ms: u64) -> bool {
         let ticks = self.nodes.iter().map(|(id, node)| {
             (node.gossip.next_deadline_ms().max(node.stalled_until_ms).max(self.now_ms), *id)
@@ -223,9 +227,11 @@ impl TestNetwork {
                 gossip.push_pull_failed(now_ms);
                 Ok(())
             }
-            Payload::Request(bytes) => gossip.handle_push_pull_request(bytes, now_ms).map(|reply| {
-                self.transmit(message.to, from, Payload::Reply(reply));
-            }),
+            Payload::Request(bytes) => {
+                gossip.handle_push_pull_request(bytes, now_ms).map(|reply| {
+                    self.transmit(message.to, from, Payload::Reply(reply));
+                })
+            }
         };
         if let Err(error) = outcome {
             self.log(id, &format!("refuses a message: {error}"));
@@ -261,7 +267,10 @@ impl TestNetwork {
                     let to = resolve(&to);
                     if self.is_tracing {
                         let packet = wire::decode_packet(&bytes).expect("a node's own packet");
-                        self.log(id, &format!("-> {to} {} B: {}", bytes.len(), format_packet(&packet)));
+                        self.log(
+                            id,
+                            &format!("-> {to} {} B: {}", bytes.len(), format_packet(&packet)),
+                        );
                     }
                     if self.prng.below(100) >= self.loss_percent {
                         self.transmit(from, to, Payload::Packet(bytes));

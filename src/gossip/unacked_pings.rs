@@ -1,4 +1,5 @@
-//! Counts the pings that each member has not acked, so that operators can be warned when UDP is blocked. The counts do not affect failure detection.
+//! Counts the pings that each member has not acked, so that operators can be warned when UDP is
+//! blocked. The counts do not affect failure detection.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use crate::types::NodeId;
 /// The pings that this node has sent to one member since that member's last ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnackedPings {
-    /// The number of unacked pings, including pings relayed for other members and pings to a member that is marked dead.
+    /// The number of unacked pings, including pings relayed for other members and pings to a member
+    /// that is marked dead.
     pub pings: u64,
     /// The time at which the first unacked ping was sent.
     pub first_ms: u64,

@@ -32,7 +32,9 @@ use super::limits::{
     COUNT_BYTES, MAX_CONFIRMERS, MAX_MEMBERS, MAX_PACKET_BYTES, MAX_PUSH_PULL_BYTES,
 };
 use super::member::{MemberMetadata, MemberUpdate, ReportedStatus};
-use super::message::{PacketBody, PushPullDirection, GossipPacket, PacketError, PushPullMessage, SenderIdentity};
+use super::message::{
+    GossipPacket, PacketBody, PacketError, PushPullDirection, PushPullMessage, SenderIdentity,
+};
 
 const VERSION: u8 = 1;
 
@@ -60,7 +62,11 @@ pub(super) struct GossipEncoder {
 
 impl GossipEncoder {
     /// Starts a datagram of at most `limit_bytes`.
-    pub(super) fn packet(sender: SenderIdentity, body: PacketBody, limit_bytes: usize) -> GossipEncoder {
+    pub(super) fn packet(
+        sender: SenderIdentity,
+        body: PacketBody,
+        limit_bytes: usize,
+    ) -> GossipEncoder {
         let kind = match body {
             PacketBody::Ping { .. } => PING,
             PacketBody::PingReq { .. } => PING_REQ,
@@ -215,7 +221,8 @@ fn put_addr(bytes: &mut BytesMut, addr: SocketAddr) {
     bytes.put_u16_le(addr.port());
 }
 
-/// Checks the size, checksum and version of a message. Returns its kind, its sender and the bytes after the header.
+/// Checks the size, checksum and version of a message. Returns its kind, its sender and the bytes
+/// after the header.
 fn decode_header(bytes: &[u8], limit: usize) -> Result<(u8, SenderIdentity, &[u8]), PacketError> {
     if bytes.len() > limit {
         return Err(PacketError::TooLong { bytes: bytes.len(), limit });
@@ -388,11 +395,8 @@ mod tests {
     fn arb_body() -> impl Strategy<Value = PacketBody> {
         prop_oneof![
             (any::<u32>(), arb_node()).prop_map(|(seq, target)| PacketBody::Ping { seq, target }),
-            (any::<u32>(), arb_node(), arb_addr()).prop_map(|(seq, target, addr)| PacketBody::PingReq {
-                seq,
-                target,
-                addr
-            }),
+            (any::<u32>(), arb_node(), arb_addr())
+                .prop_map(|(seq, target, addr)| PacketBody::PingReq { seq, target, addr }),
             any::<u32>().prop_map(|seq| PacketBody::Ack { seq }),
             any::<u32>().prop_map(|seq| PacketBody::Nack { seq }),
             Just(PacketBody::Gossip),
@@ -404,7 +408,9 @@ mod tests {
         MemberUpdate {
             id: NodeId(1),
             incarnation: 1,
-            status: ReportedStatus::Suspect { confirmers: (1..=MAX_CONFIRMERS as u64).map(NodeId).collect() },
+            status: ReportedStatus::Suspect {
+                confirmers: (1..=MAX_CONFIRMERS as u64).map(NodeId).collect(),
+            },
             metadata: MemberMetadata {
                 name: label.clone(),
                 cluster: None,
@@ -437,9 +443,13 @@ mod tests {
 
     #[test]
     fn another_version_is_rejected() {
-        let mut bytes = GossipEncoder::packet(SenderIdentity { id: NodeId(1), cluster: None }, PacketBody::Gossip, 1400)
-            .finish()
-            .to_vec();
+        let mut bytes = GossipEncoder::packet(
+            SenderIdentity { id: NodeId(1), cluster: None },
+            PacketBody::Gossip,
+            1400,
+        )
+        .finish()
+        .to_vec();
         bytes[4] = 2;
         let crc = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&crc.to_le_bytes());

@@ -1,8 +1,11 @@
 //! Validates received Raft messages, and rejects those that no correct member can have sent.
 //!
-//! Frames have checksums, so such a message was not corrupted in transit. Either its sender is faulty or not a member, or this server has lost a part of its log. Handling the message could violate an assertion and crash the server, so it is rejected and the Raft state stays unchanged.
+//! Frames have checksums, so such a message was not corrupted in transit. Either its sender is
+//! faulty or not a member, or this server has lost a part of its log. Handling the message could
+//! violate an assertion and crash the server, so it is rejected and the Raft state stays unchanged.
 //!
-//! These checks protect against bugs and stray packets. They do not replace authentication (`rpc/tls`).
+//! These checks protect against bugs and stray packets. They do not replace authentication
+//! (`rpc/tls`).
 
 use thiserror::Error;
 
@@ -10,7 +13,9 @@ use super::message::RaftMessage;
 use super::{Raft, RaftRole};
 use crate::types::{Entry, Index, NodeId, Term};
 
-/// The maximum distance by which a message's term may exceed this server's term. 2^40 elections would take thousands of years. Without this limit, one message could raise the term to `u64::MAX` and prevent all later elections.
+/// The maximum distance by which a message's term may exceed this server's term. 2^40 elections
+/// would take thousands of years. Without this limit, one message could raise the term to
+/// `u64::MAX` and prevent all later elections.
 pub(super) const MAX_TERM_STEP: u64 = 1 << 40;
 
 /// The reason why a received message was rejected: no correct member can have sent it.
@@ -32,7 +37,8 @@ pub enum ImpossibleMessage {
         /// The known leader of that term.
         leader: NodeId,
     },
-    /// The leader's commit index is beyond this server's log. This server never acknowledged that entry, or has lost it.
+    /// The leader's commit index is beyond this server's log. This server never acknowledged that
+    /// entry, or has lost it.
     #[error("it commits entry {commit}, but the log ends at {last}")]
     Commit {
         /// The commit index in the message.
@@ -40,7 +46,8 @@ pub enum ImpossibleMessage {
         /// The last entry of this server's log.
         last: Index,
     },
-    /// The entry at this index has an older term than the committed entry before it. Terms never decrease along a log.
+    /// The entry at this index has an older term than the committed entry before it. Terms never
+    /// decrease along a log.
     #[error("its entry {0} is of an older term than the committed one before it")]
     Conflict(Index),
     /// The follower acknowledges an entry that this leader never sent.
@@ -59,7 +66,11 @@ pub enum ImpossibleMessage {
 impl Raft {
     /// Checks that a correct member may have sent `message`. Messages of older terms pass;
     /// [`admit`](Raft::accept_term) handles them.
-    pub(super) fn validate_message(&self, from: NodeId, message: &RaftMessage) -> Result<(), ImpossibleMessage> {
+    pub(super) fn validate_message(
+        &self,
+        from: NodeId,
+        message: &RaftMessage,
+    ) -> Result<(), ImpossibleMessage> {
         let term = message.term();
         let own_term = self.term();
         if term.0.saturating_sub(own_term.0) > MAX_TERM_STEP {
@@ -100,7 +111,8 @@ impl Raft {
         }
     }
 
-    /// Checks that a follower's reply does not acknowledge an entry or a heartbeat round beyond those of this leader. Other messages, and replies of other terms, pass.
+    /// Checks that a follower's reply does not acknowledge an entry or a heartbeat round beyond
+    /// those of this leader. Other messages, and replies of other terms, pass.
     fn validate_reply(&self, message: &RaftMessage) -> Result<(), ImpossibleMessage> {
         let RaftRole::Leader(leader) = &self.role else { return Ok(()) };
         let last = self.log.last_index();

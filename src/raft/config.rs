@@ -1,18 +1,23 @@
-//! Defines what a Raft server needs to start: its settings, its limits and the state recovered from its disk.
+//! Defines what a Raft server needs to start: its settings, its limits and the state recovered from
+//! its disk.
 
-use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, StoredLogSummary, AdaptiveTiming};
+use crate::types::{
+    AdaptiveTiming, Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, StoredLogSummary,
+};
 
-/// The maximum total size of the leader's entries that are uncommitted or not yet on its own disk. Above it, proposals are rejected with [`ProposeError::Full`](super::ProposeError::Full).
+/// The maximum total size of the leader's entries that are uncommitted or not yet on its own disk.
+/// Above it, proposals are rejected with [`ProposeError::Full`](super::ProposeError::Full).
 pub const MAX_PENDING_ENTRY_BYTES: usize = 64 << 20;
 
-/// The maximum number of reads that wait for their read index on one server. Above it, reads are rejected with [`ReadIndexError::Full`](super::ReadIndexError::Full).
+/// The maximum number of reads that wait for their read index on one server. Above it, reads are
+/// rejected with [`ReadIndexError::Full`](super::ReadIndexError::Full).
 pub const MAX_PENDING_READS: usize = 64 << 10;
 
 /// The maximum size in bytes of one snapshot chunk.
 pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
-/// The maximum total size of the committed entries in one [`Ready`](super::Ready); the rest follows in the
-/// next. A single larger entry is returned alone.
+/// The maximum total size of the committed entries in one [`Ready`](super::Ready); the rest follows
+/// in the next. A single larger entry is returned alone.
 pub const MAX_COMMITTED_BYTES: usize = 16 << 20;
 
 /// The settings of one server.
@@ -20,16 +25,20 @@ pub const MAX_COMMITTED_BYTES: usize = 16 << 20;
 pub struct Config {
     /// The id of this server.
     pub id: NodeId,
-    /// The heartbeat interval and the timeouts. A follower campaigns after a random time between one and two election timeouts without a leader. A leader steps down after one election timeout without contact with a majority.
+    /// The heartbeat interval and the timeouts. A follower campaigns after a random time between
+    /// one and two election timeouts without a leader. A leader steps down after one election
+    /// timeout without contact with a majority.
     pub timing: AdaptiveTiming,
     /// The maximum total size of the entries in one append. A single larger entry is sent alone.
     pub max_append_bytes: usize,
     /// The maximum number of unacknowledged appends in flight to one follower.
     pub max_inflight_appends: usize,
-    /// The maximum total size of the unacknowledged entries in flight to one follower. A single larger entry is
-    /// sent alone.
+    /// The maximum total size of the unacknowledged entries in flight to one follower. A single
+    /// larger entry is sent alone.
     pub max_inflight_bytes: usize,
-    /// The random seed for election timeouts and for the ids of forwarded requests. It must differ at each start, so that a late reply to an earlier process matches no request of this process.
+    /// The random seed for election timeouts and for the ids of forwarded requests. It must differ
+    /// at each start, so that a late reply to an earlier process matches no request of this
+    /// process.
     pub seed: u64,
 }
 
@@ -42,9 +51,12 @@ pub struct RecoveredRaftState {
     /// its first servers with a snapshot at index 0 that holds their configuration, or with a
     /// configuration as their first entry.
     pub snapshot: SnapshotMeta,
-    /// The entries after the snapshot that are not loaded into memory. They are read from the disk when they are needed.
+    /// The entries after the snapshot that are not loaded into memory. They are read from the disk
+    /// when they are needed.
     pub stored: StoredLogSummary,
-    /// The rest of the durable log, in memory. These entries are contiguous, and leave no gap after the snapshot and the entries that are only on disk. Entries that the snapshot covers are dropped.
+    /// The rest of the durable log, in memory. These entries are contiguous, and leave no gap after
+    /// the snapshot and the entries that are only on disk. Entries that the snapshot covers are
+    /// dropped.
     pub entries: Vec<Entry>,
 }
 
@@ -55,9 +67,11 @@ impl Config {
         Config {
             id,
             timing: AdaptiveTiming::default(),
-            // A follower handles an append only when all of it has arrived, so appends must be small enough to cross a slow link quickly.
+            // A follower handles an append only when all of it has arrived, so appends must be
+            // small enough to cross a slow link quickly.
             max_append_bytes: 256 << 10,
-            // A follower with a slow disk may acknowledge thousands of small appends after one write, so that many must be allowed in flight.
+            // A follower with a slow disk may acknowledge thousands of small appends after one
+            // write, so that many must be allowed in flight.
             max_inflight_appends: 4096,
             max_inflight_bytes: 16 << 20,
             seed,

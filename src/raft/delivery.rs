@@ -1,35 +1,53 @@
 //! Makes a leader step down if its heartbeats reach a majority but its entries do not.
 //!
-//! A network path that drops full-size packets (an MTU black hole) blocks a connection at the first large message. Heartbeats use another connection, so check-quorum still passes. A missing acknowledgement does not prove that the path is blocked, because acknowledgements also wait for the follower's disk. So when entries are overdue, the leader sends a *delivery check*: a heartbeat on the same connection, behind the entries.
+//! A network path that drops full-size packets (an MTU black hole) blocks a connection at the first
+//! large message. Heartbeats use another connection, so check-quorum still passes. A missing
+//! acknowledgement does not prove that the path is blocked, because acknowledgements also wait for
+//! the follower's disk. So when entries are overdue, the leader sends a *delivery check*: a
+//! heartbeat on the same connection, behind the entries.
 //!
 //! ```text
 //!   leader ── Append, Append, Heartbeat(delivery check) ──> follower
 //!          <───────────── HeartbeatReply(delivery check) ──
 //! ```
 //!
-//! The follower replies without waiting for its disk. It also sends this reply whenever a part of a long message arrives. Followers of every release reply in this way.
+//! The follower replies without waiting for its disk. It also sends this reply whenever a part of a
+//! long message arrives. Followers of every release reply in this way.
 
 use super::message::RaftMessage;
 use super::progress::Progress;
 use super::{Raft, RaftRole};
 
-/// The number of election timeouts without any delivery after which a follower counts as unreachable. TCP needs about half of that time to retransmit a segment three times.
+/// The number of election timeouts without any delivery after which a follower counts as
+/// unreachable. TCP needs about half of that time to retransmit a segment three times.
 const UNDELIVERED_TIMEOUTS: u64 = 8;
-/// The number of election timeouts by which a leader delays its next campaign after it has stepped down because of undelivered entries. That lets the other voters start two elections, which needs no disk write. If they are not a majority, the cluster has no leader for this long.
+/// The number of election timeouts by which a leader delays its next campaign after it has stepped
+/// down because of undelivered entries. That lets the other voters start two elections, which needs
+/// no disk write. If they are not a majority, the cluster has no leader for this long.
 const CAMPAIGN_DELAY_TIMEOUTS: u64 = 4;
 
 impl Raft {
-    /// Adds one heartbeat interval to the undelivered time of each follower with data in flight, and sends a delivery check to each follower for which that time exceeds the election timeout. Counting intervals instead of clock time excludes pauses of this process.
+    /// Adds one heartbeat interval to the undelivered time of each follower with data in flight,
+    /// and sends a delivery check to each follower for which that time exceeds the election
+    /// timeout. Counting intervals instead of clock time excludes pauses of this process.
     pub(super) fn check_deliveries(&mut self) {
         let term = self.term();
         let timing = &self.config.timing;
         let RaftRole::Leader(leader) = &mut self.role else { return };
-        for (&peer, progress) in leader.progress.iter_mut().filter(|(_, follower)| follower.is_sending()) {
+        for (&peer, progress) in
+            leader.progress.iter_mut().filter(|(_, follower)| follower.is_sending())
+        {
             progress.undelivered_ms += timing.heartbeat_ms();
             if progress.undelivered_ms > timing.election_ms() {
                 let commit = self.log.commit().min(progress.match_index());
-                self.outbox
-                    .send(peer, RaftMessage::Heartbeat { term, commit, round: RaftMessage::DELIVERY_CHECK_ROUND });
+                self.outbox.send(
+                    peer,
+                    RaftMessage::Heartbeat {
+                        term,
+                        commit,
+                        round: RaftMessage::DELIVERY_CHECK_ROUND,
+                    },
+                );
             }
         }
     }
@@ -46,7 +64,8 @@ impl Raft {
         self.is_majority(is_reached)
     }
 
-    /// Steps down, and delays this server's next campaign. Otherwise it would win the election again, because it has the longest log.
+    /// Steps down, and delays this server's next campaign. Otherwise it would win the election
+    /// again, because it has the longest log.
     pub(super) fn step_down_and_delay_campaign(&mut self) {
         self.step_down();
         self.election_deadline_ms += CAMPAIGN_DELAY_TIMEOUTS * self.config.timing.election_ms();

@@ -1,51 +1,72 @@
 //! Decides whether a leader must step down because its own disk has stalled.
 //!
 //! The leader steps down in two cases:
-//! 1. A majority has much faster disks. With the default settings, this takes four election timeouts, or 1.2 s.
-//! 2. A majority can commit without the leader's disk, and has been ahead of it or blocked on it for about 4 s. If the disk counts as hung, which it does after 12 s, the leader does not wait any longer.
+//! 1. A majority has much faster disks. With the default settings, this takes four election
+//!    timeouts, or 1.2 s.
+//! 2. A majority can commit without the leader's disk, and has been ahead of it or blocked on it
+//!    for about 4 s. If the disk counts as hung, which it does after 12 s, the leader does not wait
+//!    any longer.
 //!
 //! A higher election timeout or long round trips lengthen both waits.
 //!
-//! If all disks are slow or stalled, the leader stays: no server could store a vote, and without a leader reads would stop too. Disks on shared storage stall at slightly different times, so one acknowledgement from before the stall does not prove that a follower's disk still works.
+//! If all disks are slow or stalled, the leader stays: no server could store a vote, and without a
+//! leader reads would stop too. Disks on shared storage stall at slightly different times, so one
+//! acknowledgement from before the stall does not prove that a follower's disk still works.
 
 use super::progress::Progress;
 use super::{Raft, RaftRole};
 use crate::types::{Entry, Index};
 
-/// The number of election timeouts without a completed write after which a disk counts as stalled. Shared disks sometimes pause for about one election timeout, and waiting for them is faster than an election.
+/// The number of election timeouts without a completed write after which a disk counts as stalled.
+/// Shared disks sometimes pause for about one election timeout, and waiting for them is faster than
+/// an election.
 const STALLED_DISK_TIMEOUTS: u64 = 4;
-/// The time for which a majority may be ahead of, or blocked on, one write of the leader before the leader steps down. It is twice the slowest supported fsync.
+/// The time for which a majority may be ahead of, or blocked on, one write of the leader before the
+/// leader steps down. It is twice the slowest supported fsync.
 const MAX_BLOCKING_WRITE_MS: u64 = 4_000;
 
-/// The leader's record of the followers' disks, which distinguishes a stall of its own disk from a stall of all disks.
+/// The leader's record of the followers' disks, which distinguishes a stall of its own disk from a
+/// stall of all disks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiskStallDetector {
-    /// The last time at which the followers without an overdue append were not a majority, which suggests that their disks had stalled too.
+    /// The last time at which the followers without an overdue append were not a majority, which
+    /// suggests that their disks had stalled too.
     shared_stall_ms: Option<u64>,
-    /// The leader's durable index when it last appended a no-op entry to test the followers' disks. It limits the test to one entry per stall.
+    /// The leader's durable index when it last appended a no-op entry to test the followers' disks.
+    /// It limits the test to one entry per stall.
     probed_at_index: Option<Index>,
 }
 
 impl Raft {
-    /// Updates the stall measurements, and returns whether this leader must step down because its disk has stalled while the followers' disks work.
+    /// Updates the stall measurements, and returns whether this leader must step down because its
+    /// disk has stalled while the followers' disks work.
     pub(super) fn detect_own_disk_stall(&mut self) -> bool {
         let now_ms = self.now_ms;
         let stall_timeout_ms = self.stall_timeout_ms();
         let blocking_ms = self.durability.track_blocking(self.is_disk_behind_majority(), now_ms);
         let is_stalled = self.durability.is_outpaced(now_ms, stall_timeout_ms)
-            || blocking_ms.is_some_and(|ms| self.is_hung() || ms >= MAX_BLOCKING_WRITE_MS.max(stall_timeout_ms));
+            || blocking_ms.is_some_and(|ms| {
+                self.is_hung() || ms >= MAX_BLOCKING_WRITE_MS.max(stall_timeout_ms)
+            });
 
-        let is_shared = !self.is_follower_majority(|progress| !progress.is_overdue(&self.config.timing, now_ms));
+        let is_shared = !self
+            .is_follower_majority(|progress| !progress.is_overdue(&self.config.timing, now_ms));
         let RaftRole::Leader(leader) = &mut self.role else { return false };
         if is_shared {
             leader.disk_stall.shared_stall_ms = Some(now_ms);
         }
 
-        // After a stall of all disks, this disk may simply be the last to resume. Give it a full stall timeout from the end of the shared stall.
-        is_stalled && leader.disk_stall.shared_stall_ms.is_none_or(|shared_stall_ms| now_ms >= shared_stall_ms + stall_timeout_ms)
+        // After a stall of all disks, this disk may simply be the last to resume. Give it a full
+        // stall timeout from the end of the shared stall.
+        is_stalled
+            && leader
+                .disk_stall
+                .shared_stall_ms
+                .is_none_or(|shared_stall_ms| now_ms >= shared_stall_ms + stall_timeout_ms)
     }
 
-    /// Appends a no-op entry halfway through the stall timeout, if no uncommitted entry is in flight. The followers' acknowledgements then show whether their disks have stalled too.
+    /// Appends a no-op entry halfway through the stall timeout, if no uncommitted entry is in
+    /// flight. The followers' acknowledgements then show whether their disks have stalled too.
     pub(super) fn probe_follower_disks(&mut self) {
         let is_due = self.durability.is_outpaced(self.now_ms, self.stall_timeout_ms() / 2)
             && self.log.commit() == self.log.last_index()
@@ -59,7 +80,9 @@ impl Raft {
         }
     }
 
-    /// Returns the time without a completed write after which a disk counts as stalled. It grows when the election timeout backs off, but that growth ends at [`MAX_BLOCKING_WRITE_MS`], which is enough for any supported disk.
+    /// Returns the time without a completed write after which a disk counts as stalled. It grows
+    /// when the election timeout backs off, but that growth ends at [`MAX_BLOCKING_WRITE_MS`],
+    /// which is enough for any supported disk.
     pub(super) fn stall_timeout_ms(&self) -> u64 {
         let timing = &self.config.timing;
         let usual_ms = STALLED_DISK_TIMEOUTS * timing.reply_ms();
@@ -67,15 +90,19 @@ impl Raft {
         usual_ms.max(stretched_ms.min(MAX_BLOCKING_WRITE_MS))
     }
 
-    /// Returns whether a majority of the voters consists of responsive followers that have stored more than the leader's disk, or are blocked on a read from that disk. Such a majority could commit without this leader.
+    /// Returns whether a majority of the voters consists of responsive followers that have stored
+    /// more than the leader's disk, or are blocked on a read from that disk. Such a majority could
+    /// commit without this leader.
     fn is_disk_behind_majority(&self) -> bool {
         self.is_follower_majority(|progress| {
             self.now_ms - progress.contact_ms() < self.config.timing.election_ms()
-                && (progress.match_index() > self.durability.index() || progress.needs_disk(&self.log))
+                && (progress.match_index() > self.durability.index()
+                    || progress.needs_disk(&self.log))
         })
     }
 
-    /// Returns whether the followers that satisfy the predicate are a majority of the voters, without counting the leader.
+    /// Returns whether the followers that satisfy the predicate are a majority of the voters,
+    /// without counting the leader.
     fn is_follower_majority(&self, predicate: impl Fn(&Progress) -> bool) -> bool {
         let RaftRole::Leader(leader) = &self.role else { return false };
         self.is_majority(|voter| leader.progress.get(&voter).is_some_and(&predicate))

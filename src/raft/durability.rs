@@ -30,18 +30,26 @@ struct PendingWrite {
     last: Index,
     /// The time at which the write was submitted to the disk.
     submitted_ms: u64,
-    /// The time at which the disk started this write: when it was submitted, or when the previous write finished.
+    /// The time at which the disk started this write: when it was submitted, or when the previous
+    /// write finished.
     started_ms: u64,
-    /// The time that a majority took to store the entries of this write without this server. `None` until those entries are committed.
+    /// The time that a majority took to store the entries of this write without this server. `None`
+    /// until those entries are committed.
     majority_ms: Option<u64>,
-    /// The time since which a majority of the voters has been ahead of this write or blocked on this disk, without interruption.
+    /// The time since which a majority of the voters has been ahead of this write or blocked on
+    /// this disk, without interruption.
     blocking_since_ms: Option<u64>,
 }
 
 impl DurabilityTracker {
     /// Starts with the state recovered from the disk.
     pub(super) fn recovered(hard_state: HardState, index: Index) -> DurabilityTracker {
-        DurabilityTracker { hard_state, index, queue: VecDeque::new(), latency: AckLatency::default() }
+        DurabilityTracker {
+            hard_state,
+            index,
+            queue: VecDeque::new(),
+            latency: AckLatency::default(),
+        }
     }
 
     /// Returns the index up to which the log is durable.
@@ -54,43 +62,57 @@ impl DurabilityTracker {
         self.hard_state == hard_state
     }
 
-    /// Returns whether this disk is fast and its oldest write is not overdue, so that new entries can be expected to be durable soon.
+    /// Returns whether this disk is fast and its oldest write is not overdue, so that new entries
+    /// can be expected to be durable soon.
     pub(super) fn is_timely(&self, now_ms: u64) -> bool {
         self.latency.is_timely(self.queue.front().map(|oldest| oldest.submitted_ms), now_ms)
     }
 
     /// Returns whether the oldest write has been unconfirmed for `limit_ms` or longer.
     pub(super) fn is_stalled(&self, now_ms: u64, limit_ms: u64) -> bool {
-        self.queue.front().is_some_and(|oldest| now_ms >= oldest.started_ms.saturating_add(limit_ms))
+        self.queue
+            .front()
+            .is_some_and(|oldest| now_ms >= oldest.started_ms.saturating_add(limit_ms))
     }
 
-    /// Returns whether this disk is much slower than the disks of a majority: its oldest write has been pending for three times as long as the majority took to store the same entries, plus `slack_ms`. A disk that is only as slow as theirs takes at most twice their time.
+    /// Returns whether this disk is much slower than the disks of a majority: its oldest write has
+    /// been pending for three times as long as the majority took to store the same entries, plus
+    /// `slack_ms`. A disk that is only as slow as theirs takes at most twice their time.
     pub(super) fn is_outpaced(&self, now_ms: u64, slack_ms: u64) -> bool {
         self.queue.front().is_some_and(|PendingWrite { submitted_ms, majority_ms, .. }| {
             majority_ms.is_some_and(|took_ms| now_ms >= submitted_ms + 3 * took_ms + slack_ms)
         })
     }
 
-    /// Records whether a majority of the voters is currently ahead of this disk or blocked on it. Returns how long that has lasted during the oldest write, or `None` if it is not the case or no write is pending.
+    /// Records whether a majority of the voters is currently ahead of this disk or blocked on it.
+    /// Returns how long that has lasted during the oldest write, or `None` if it is not the case or
+    /// no write is pending.
     pub(super) fn track_blocking(&mut self, is_blocking: bool, now_ms: u64) -> Option<u64> {
         let since_ms = &mut self.queue.front_mut()?.blocking_since_ms;
         *since_ms = is_blocking.then(|| since_ms.unwrap_or(now_ms));
         since_ms.map(|ms| now_ms.saturating_sub(ms))
     }
 
-    /// Records how long the majority took for each pending write whose entries are committed up to `index`.
+    /// Records how long the majority took for each pending write whose entries are committed up to
+    /// `index`.
     ///
-    /// The time counts at the earliest from the last reconnect of a follower in that majority. A follower cannot store entries while it is disconnected, so earlier time does not measure its disk.
+    /// The time counts at the earliest from the last reconnect of a follower in that majority. A
+    /// follower cannot store entries while it is disconnected, so earlier time does not measure its
+    /// disk.
     pub(super) fn on_commit(&mut self, index: Index, link_reset_ms: u64, now_ms: u64) {
-        // Skip the writes that are already measured with a binary search: a slow disk may have thousands of them pending.
+        // Skip the writes that are already measured with a binary search: a slow disk may have
+        // thousands of them pending.
         let measured_count = self.queue.partition_point(|pending| pending.majority_ms.is_some());
-        for pending in self.queue.range_mut(measured_count..).take_while(|pending| pending.last <= index) {
+        for pending in
+            self.queue.range_mut(measured_count..).take_while(|pending| pending.last <= index)
+        {
             let sendable_ms = pending.submitted_ms.max(link_reset_ms);
             pending.majority_ms = Some(now_ms.saturating_sub(sendable_ms));
         }
     }
 
-    /// Shifts the timestamps of the pending writes by `by_ms`, so that a pause of this process does not look like a stalled disk.
+    /// Shifts the timestamps of the pending writes by `by_ms`, so that a pause of this process does
+    /// not look like a stalled disk.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         for pending in &mut self.queue {
             pending.submitted_ms += by_ms;
@@ -99,7 +121,8 @@ impl DurabilityTracker {
         }
     }
 
-    /// Records that a Ready was submitted to the disk. `last` is the last index of the log once that Ready is written.
+    /// Records that a Ready was submitted to the disk. `last` is the last index of the log once
+    /// that Ready is written.
     pub(super) fn submit(
         &mut self,
         number: ReadyNumber,
@@ -123,7 +146,8 @@ impl DurabilityTracker {
         });
     }
 
-    /// Records that all Readys up to `number` are durable, and restarts the stall timer for the next pending write.
+    /// Records that all Readys up to `number` are durable, and restarts the stall timer for the
+    /// next pending write.
     pub(super) fn confirm(&mut self, number: ReadyNumber, now_ms: u64) {
         let Some(oldest) = self.queue.front().filter(|oldest| oldest.number <= number) else {
             return;
@@ -139,7 +163,8 @@ impl DurabilityTracker {
         }
     }
 
-    /// Records that the log was truncated after `last`. Pending writes may contain truncated entries, which must not count as durable when those writes finish.
+    /// Records that the log was truncated after `last`. Pending writes may contain truncated
+    /// entries, which must not count as durable when those writes finish.
     pub(super) fn truncate(&mut self, last: Index) {
         self.index = self.index.min(last);
         for pending in &mut self.queue {

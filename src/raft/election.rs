@@ -1,32 +1,47 @@
 //! Elections: which server may become leader, and when a leader must step down (§5.2, §5.4.1).
 //!
 //! Four extensions prevent needless elections and leaders that cannot commit:
-//! - *Pre-vote* (thesis §9.6): a server asks whether it could win before it enters a new term, so a server that returns from a partition does not depose the leader.
-//! - *Leader stickiness* (§6, thesis §4.2.3): a server grants no vote if it has had contact with a leader within the election timeout, so a removed server cannot depose the leader either.
-//! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact with a majority. Otherwise stickiness could preserve a leader that cannot commit.
-//! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader with a stalled disk steps down (`disk_stall`).
+//! - *Pre-vote* (thesis §9.6): a server asks whether it could win before it enters a new term, so a
+//!   server that returns from a partition does not depose the leader.
+//! - *Leader stickiness* (§6, thesis §4.2.3): a server grants no vote if it has had contact with a
+//!   leader within the election timeout, so a removed server cannot depose the leader either.
+//! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact
+//!   with a majority. Otherwise stickiness could preserve a leader that cannot commit.
+//! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader with a stalled
+//!   disk steps down (`disk_stall`).
 //!
 //! Three rules let an election succeed even if it takes longer than the election timeout:
-//! - A server neither starts nor grants a pre-vote until its term and vote are durable. After it has voted, it grants no pre-vote for the time that disk writes add to an election.
-//! - A candidate keeps counting late votes until it wins the pre-vote for the next term. Meanwhile it repeats its request to the voters that rejected it.
-//! - If two servers run a pre-vote at the same time, the one with the less up-to-date log, the worse `rank` or the greater id abandons its pre-vote, so that the votes do not split. If no election follows, that server does not yield the next time. A server waits at most two extra heartbeat intervals for a preferred candidate.
+//! - A server neither starts nor grants a pre-vote until its term and vote are durable. After it
+//!   has voted, it grants no pre-vote for the time that disk writes add to an election.
+//! - A candidate keeps counting late votes until it wins the pre-vote for the next term. Meanwhile
+//!   it repeats its request to the voters that rejected it.
+//! - If two servers run a pre-vote at the same time, the one with the less up-to-date log, the
+//!   worse `rank` or the greater id abandons its pre-vote, so that the votes do not split. If no
+//!   election follows, that server does not yield the next time. A server waits at most two extra
+//!   heartbeat intervals for a preferred candidate.
 //!
-//! A learner campaigns only if the cluster could otherwise elect no leader. This happens when a voter's log has the learner's promotion, but a later leader has overwritten that entry in the learner's log. The voter then needs the learner's vote, and its log is too old to get it. Like a removed server (thesis §4.2.2), the learner counts only the votes of voters, and transfers leadership after its first commit. This is safe, because safety depends on majorities and on the comparison of logs, not on the candidate's own vote.
+//! A learner campaigns only if the cluster could otherwise elect no leader. This happens when a
+//! voter's log has the learner's promotion, but a later leader has overwritten that entry in the
+//! learner's log. The voter then needs the learner's vote, and its log is too old to get it. Like a
+//! removed server (thesis §4.2.2), the learner counts only the votes of voters, and transfers
+//! leadership after its first commit. This is safe, because safety depends on majorities and on the
+//! comparison of logs, not on the candidate's own vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::check::MAX_TERM_STEP;
-use super::message::{RaftMessage, LogPosition};
+use super::disk_stall::DiskStallDetector;
+use super::message::{LogPosition, RaftMessage};
 use super::progress::Progress;
 use super::quorum::{self, VoteResult};
 use super::read_index::ReadRounds;
 use super::ready::StepDownReason;
-use super::disk_stall::DiskStallDetector;
 use super::status::RecentCommits;
 use super::{LeaderState, Raft, RaftRole};
 use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 
-/// The minimum interval between two pre-votes after the leader's process was found dead. The pre-vote is retried because the other voters reject it until they have detected the failure too.
+/// The minimum interval between two pre-votes after the leader's process was found dead. The
+/// pre-vote is retried because the other voters reject it until they have detected the failure too.
 const MIN_RETRY_MS: u64 = 10;
 
 /// The votes or pre-votes received in one campaign. A voter is in at most one of the sets.
@@ -40,18 +55,23 @@ pub(super) struct VoteTracker {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct CandidateState {
     votes: VoteTracker,
-    /// The pre-votes for the next term. A candidate starts that pre-vote when its election times out, and keeps counting the votes of the current term meanwhile.
+    /// The pre-votes for the next term. A candidate starts that pre-vote when its election times
+    /// out, and keeps counting the votes of the current term meanwhile.
     next_pre_votes: Option<VoteTracker>,
 }
 
-/// Tracks the other candidates to which this server has granted pre-votes, to avoid split votes. It is reset by contact with a leader and by a new term.
+/// Tracks the other candidates to which this server has granted pre-votes, to avoid split votes. It
+/// is reset by contact with a leader and by a new term.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CompetingCandidates {
-    /// True if this server has granted a pre-vote to a candidate that is better suited to lead than itself.
+    /// True if this server has granted a pre-vote to a candidate that is better suited to lead than
+    /// itself.
     has_granted_better: bool,
-    /// True if this server has already abandoned its own pre-vote in favour of a better candidate. It then does not do so again.
+    /// True if this server has already abandoned its own pre-vote in favour of a better candidate.
+    /// It then does not do so again.
     pub(super) has_yielded: bool,
-    /// The less preferred candidates whose pre-vote request this server has answered with a request of its own.
+    /// The less preferred candidates whose pre-vote request this server has answered with a request
+    /// of its own.
     challenged: BTreeSet<NodeId>,
 }
 
@@ -71,16 +91,20 @@ impl VoteTracker {
 }
 
 impl Raft {
-    /// Compares the message's term with the current term, and becomes a follower if the message's term is newer. Returns whether the caller must handle the message. A leader or candidate of an older term is sent the current term.
+    /// Compares the message's term with the current term, and becomes a follower if the message's
+    /// term is newer. Returns whether the caller must handle the message. A leader or candidate of
+    /// an older term is sent the current term.
     pub(super) fn accept_term(&mut self, from: NodeId, message: &RaftMessage) -> bool {
-        // A pre-vote carries a term that its candidate has not entered, so it must not change this server's term.
+        // A pre-vote carries a term that its candidate has not entered, so it must not change this
+        // server's term.
         if message.has_future_term() {
             return true;
         }
 
         let term = message.term();
         if term > self.term() {
-            // Leader stickiness: ignore the vote request, so that it cannot depose a working leader.
+            // Leader stickiness: ignore the vote request, so that it cannot depose a working
+            // leader.
             if message.is_non_transfer_vote_request() && self.has_recent_leader_contact() {
                 return false;
             }
@@ -93,7 +117,8 @@ impl Raft {
         term == self.term()
     }
 
-    /// Becomes or stays a follower of `leader`, which has sent a message in the current term, and resets the election timer.
+    /// Becomes or stays a follower of `leader`, which has sent a message in the current term, and
+    /// resets the election timer.
     ///
     /// # Panics
     /// When another server, or this one, already leads the term: two leaders in a term are unsafe.
@@ -111,7 +136,8 @@ impl Raft {
         self.competitors = CompetingCandidates::default();
         self.blocks_election = false;
 
-        // A long gap between two messages of the same leader shows that the election timeout is too short for this network.
+        // A long gap between two messages of the same leader shows that the election timeout is too
+        // short for this network.
         if self.leader_contact_term == Some(self.term()) {
             self.config.timing.record_leader_silence(self.now_ms - self.leader_contact_ms);
         }
@@ -142,10 +168,13 @@ impl Raft {
     pub(super) fn reset_election_deadline(&mut self) {
         let timing = &self.config.timing;
         let timeout_ms = if self.now_ms < self.fast_election_until_ms {
-            // The leader's process is known to be dead, so retry as soon as replies can have arrived.
+            // The leader's process is known to be dead, so retry as soon as replies can have
+            // arrived.
             MIN_RETRY_MS.max(2 * timing.round_trip_ms())
         } else if self.term() == self.startup_term && self.leader_contact_term.is_none() {
-            // This server has seen neither a leader nor a new term since it started. A long election timeout protects an existing leader, but here it would only delay the first election, so cap it.
+            // This server has seen neither a leader nor a new term since it started. A long
+            // election timeout protects an existing leader, but here it would only delay the first
+            // election, so cap it.
             timing.election_ms().min(ELECTION_TIMEOUT_MS.max(3 * timing.round_trip_ms()))
         } else {
             timing.election_ms()
@@ -163,7 +192,8 @@ impl Raft {
         !configuration.is_joint() && configuration.voters.iter().eq([&id])
     }
 
-    /// Prevents this server from starting a pre-vote or granting a vote before `until_ms`. A later call replaces that time.
+    /// Prevents this server from starting a pre-vote or granting a vote before `until_ms`. A later
+    /// call replaces that time.
     pub fn abstain_until(&mut self, until_ms: u64) {
         self.abstains_until_ms = until_ms;
     }
@@ -186,7 +216,8 @@ impl Raft {
         self.blocks_election = false;
     }
 
-    /// Runs the leader's periodic work: steps down if it can no longer lead, and otherwise sends the heartbeats that are due.
+    /// Runs the leader's periodic work: steps down if it can no longer lead, and otherwise sends
+    /// the heartbeats that are due.
     pub(super) fn tick_leader(&mut self) {
         if !self.has_majority_contact() {
             // Do not transfer leadership: a successor could not win without a majority either.
@@ -240,9 +271,12 @@ impl Raft {
         self.send_to_voters(|| RaftMessage::Vote { term, last, transfer: is_transfer });
     }
 
-    /// Returns whether this server may campaign: it may be a voter, its disk is not stalled, its term and vote are durable, and it is not installing a snapshot.
+    /// Returns whether this server may campaign: it may be a voter, its disk is not stalled, its
+    /// term and vote are durable, and it is not installing a snapshot.
     ///
-    /// A server that its latest configuration removes may campaign until that configuration is committed. Voters without that entry may need its vote to win, and it rejects them because its own log is longer (thesis §4.2.2).
+    /// A server that its latest configuration removes may campaign until that configuration is
+    /// committed. Voters without that entry may need its vote to win, and it rejects them because
+    /// its own log is longer (thesis §4.2.2).
     pub(super) fn may_campaign(&self) -> bool {
         (self.log.may_be_voter(self.config.id) || self.blocks_election)
             && !self.is_stalled_for(self.stall_timeout_ms())
@@ -272,7 +306,9 @@ impl Raft {
             self.resolve_competing_pre_vote(from, last);
         }
 
-        // A candidate that asks a learner for its vote counts that learner as a voter. If the candidate's log is too old to get the vote, the learner may be the only server that can win, so it must campaign.
+        // A candidate that asks a learner for its vote counts that learner as a voter. If the
+        // candidate's log is too old to get the vote, the learner may be the only server that can
+        // win, so it must campaign.
         self.blocks_election |= last.term < self.log.last().term
             && self.log.configuration().learners.contains(&self.config.id);
 
@@ -282,7 +318,8 @@ impl Raft {
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool) {
         let next_term = self.term().next();
-        let (RaftRole::PreCandidate(tracker) | RaftRole::Candidate(CandidateState { next_pre_votes: Some(tracker), .. })) =
+        let (RaftRole::PreCandidate(tracker)
+        | RaftRole::Candidate(CandidateState { next_pre_votes: Some(tracker), .. })) =
             &mut self.role
         else {
             return;
@@ -317,7 +354,9 @@ impl Raft {
     }
 
     pub(super) fn on_vote_reply(&mut self, from: NodeId, granted: bool) {
-        let RaftRole::Candidate(CandidateState { votes: tracker, .. }) = &mut self.role else { return };
+        let RaftRole::Candidate(CandidateState { votes: tracker, .. }) = &mut self.role else {
+            return;
+        };
         tracker.record(from, granted);
         match quorum::vote_result(self.log.configuration(), &tracker.granted, &tracker.rejected) {
             VoteResult::Won => self.become_leader(),
@@ -343,7 +382,9 @@ impl Raft {
 
     /// Repeats a candidate's vote request to the voters that have rejected it.
     ///
-    /// A voter that has just started rejects all requests for a short time, and its vote may be the missing one. Moving on to the next term would be slow: after a disk stall, the voters that have already voted reject pre-votes for many seconds.
+    /// A voter that has just started rejects all requests for a short time, and its vote may be the
+    /// missing one. Moving on to the next term would be slow: after a disk stall, the voters that
+    /// have already voted reject pre-votes for many seconds.
     fn retry_rejected_votes(&mut self) {
         let RaftRole::Candidate(campaign) = &mut self.role else { return };
         let rejected = std::mem::take(&mut campaign.votes.rejected);
@@ -355,7 +396,8 @@ impl Raft {
         }
     }
 
-    /// Abandons this server's running pre-vote, if any. A candidate stays a candidate in its current term.
+    /// Abandons this server's running pre-vote, if any. A candidate stays a candidate in its
+    /// current term.
     fn end_pre_vote(&mut self) {
         match &mut self.role {
             RaftRole::PreCandidate(_) => self.step_down(),
@@ -364,7 +406,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether another candidate, whose log ends at `last`, should lead rather than this server. The more up-to-date log wins, then the preferred rank, then the smaller id.
+    /// Returns whether another candidate, whose log ends at `last`, should lead rather than this
+    /// server. The more up-to-date log wins, then the preferred rank, then the smaller id.
     fn is_better_candidate(&self, competitor: NodeId, last: LogPosition) -> bool {
         if last != self.log.last() {
             return last.is_up_to_date_with(self.log.last());
@@ -381,13 +424,17 @@ impl Raft {
         }
     }
 
-    /// Avoids a split vote when this server grants another candidate's pre-vote. If that candidate is better, this server abandons its own pre-vote. If this server has the preferred rank, it competes with a pre-vote of its own.
+    /// Avoids a split vote when this server grants another candidate's pre-vote. If that candidate
+    /// is better, this server abandons its own pre-vote. If this server has the preferred rank, it
+    /// competes with a pre-vote of its own.
     fn resolve_competing_pre_vote(&mut self, competitor: NodeId, last: LogPosition) {
         let is_fast_election = self.now_ms < self.fast_election_until_ms;
         if self.is_better_candidate(competitor, last) {
             self.competitors.has_granted_better = true;
 
-            // The other candidate may be unable to receive replies, and would then block every pre-vote of this server. So this server yields only once and keeps its election deadline, except in the fast election after a leader's crash.
+            // The other candidate may be unable to receive replies, and would then block every
+            // pre-vote of this server. So this server yields only once and keeps its election
+            // deadline, except in the fast election after a leader's crash.
             if self.pre_votes_mut().is_some() && !self.competitors.has_yielded {
                 self.competitors.has_yielded = !is_fast_election;
                 self.end_pre_vote();
@@ -397,11 +444,13 @@ impl Raft {
         }
 
         if is_fast_election {
-            // Give the election time to finish before the next pre-vote: the winner's vote may queue behind writes of its log.
+            // Give the election time to finish before the next pre-vote: the winner's vote may
+            // queue behind writes of its log.
             self.reset_election_deadline();
             self.election_deadline_ms += self.config.timing.voting_ms() * 3 / 2;
 
-            // A preferred candidate gets extra time, because it may be at another site whose round-trip time has not been measured yet.
+            // A preferred candidate gets extra time, because it may be at another site whose
+            // round-trip time has not been measured yet.
             if self.preference_over(competitor).is_lt() {
                 self.election_deadline_ms += 2 * self.config.timing.heartbeat_ms();
             }
@@ -410,7 +459,9 @@ impl Raft {
 
     /// Sends a pre-vote request to a candidate with a less preferred rank.
     ///
-    /// The request arrives before this server's grant, so that candidate yields before it can win. Each candidate is challenged only once, because it may be the only server that is able to win.
+    /// The request arrives before this server's grant, so that candidate yields before it can win.
+    /// Each candidate is challenged only once, because it may be the only server that is able to
+    /// win.
     fn challenge(&mut self, competitor: NodeId) {
         if !self.competitors.challenged.insert(competitor) {
             return;
@@ -421,7 +472,10 @@ impl Raft {
         } else if !self.competitors.has_granted_better {
             return self.begin_election();
         }
-        self.send(competitor, RaftMessage::PreVote { term: self.term().next(), last: self.log.last() });
+        self.send(
+            competitor,
+            RaftMessage::PreVote { term: self.term().next(), last: self.log.last() },
+        );
     }
 
     /// Becomes a follower without a known leader, in `term` or in the current one if it is newer.
@@ -468,7 +522,8 @@ impl Raft {
         self.append_as_leader(Entry::noop(next_index, self.term()));
     }
 
-    /// Returns whether this server is the leader, or has had contact with the leader within the election timeout.
+    /// Returns whether this server is the leader, or has had contact with the leader within the
+    /// election timeout.
     #[must_use]
     pub fn has_recent_leader_contact(&self) -> bool {
         let silent_ms = self.now_ms - self.leader_contact_ms;

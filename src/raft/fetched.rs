@@ -1,4 +1,5 @@
-//! Buffers log entries that were read back from the disk, until they are sent to a follower or applied on this server.
+//! Buffers log entries that were read back from the disk, until they are sent to a follower or
+//! applied on this server.
 
 use std::collections::VecDeque;
 
@@ -12,13 +13,16 @@ pub(super) struct FetchedEntries {
 }
 
 impl FetchedEntries {
-    /// Drops the buffered entries before `index`, and returns the rest. If the entry at `index` is not buffered, drops all entries and returns none.
+    /// Drops the buffered entries before `index`, and returns the rest. If the entry at `index` is
+    /// not buffered, drops all entries and returns none.
     pub(super) fn entries_from(&mut self, index: Index) -> impl Iterator<Item = &Entry> {
         while self.entries.pop_front_if(|entry| entry.index() != index).is_some() {}
         self.entries.iter()
     }
 
-    /// Marks a read as in progress and returns true, unless the entry at `index` is buffered or a read is already in progress. After true, the caller must read from `index` and call [`finish_read`](FetchedEntries::finish_read).
+    /// Marks a read as in progress and returns true, unless the entry at `index` is buffered or a
+    /// read is already in progress. After true, the caller must read from `index` and call
+    /// [`finish_read`](FetchedEntries::finish_read).
     pub(super) fn begin_read(&mut self, index: Index) -> bool {
         let is_missing = self.entries_from(index).next().is_none();
         if !is_missing || self.is_reading {
@@ -40,7 +44,8 @@ impl FetchedEntries {
     }
 }
 
-/// Returns the longest prefix of `entries` that fits in `max_bytes`. The first entry is always included, even if it is larger.
+/// Returns the longest prefix of `entries` that fits in `max_bytes`. The first entry is always
+/// included, even if it is larger.
 pub(super) fn take_up_to_bytes<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     max_bytes: usize,

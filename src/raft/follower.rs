@@ -1,8 +1,10 @@
 //! The follower's side of replication (§5.3): stores entries and advances the commit index.
 //!
-//! Uncommitted entries of a follower may conflict with the leader's. The follower truncates its log only at a conflicting entry, never just because an append ends earlier than its log. A delayed append may do that, and the entries after it may already be acknowledged.
+//! Uncommitted entries of a follower may conflict with the leader's. The follower truncates its log
+//! only at a conflicting entry, never just because an append ends earlier than its log. A delayed
+//! append may do that, and the entries after it may already be acknowledged.
 
-use super::message::{RaftMessage, LogPosition};
+use super::message::{LogPosition, RaftMessage};
 use super::{Raft, RaftRole};
 use crate::types::{Entry, Index, NodeId};
 
@@ -16,18 +18,21 @@ impl Raft {
     ) {
         self.follow_leader(from);
         if self.is_installing() {
-            // The snapshot that is being installed will replace the log, so ignore the append. The leader will probe again.
+            // The snapshot that is being installed will replace the log, so ignore the append. The
+            // leader will probe again.
             return;
         }
 
         if prev.index >= self.log.commit() && !self.log.contains(prev) {
             let hint = self.log.find_conflict_by_term(prev);
-            let rejected = RaftMessage::Rejected { term: self.term(), prev_index: prev.index, hint };
+            let rejected =
+                RaftMessage::Rejected { term: self.term(), prev_index: prev.index, hint };
             self.send(from, rejected);
             return;
         }
 
-        // Committed entries are the same in every leader's log, so the logs match at least up to the commit index, even if those entries were compacted.
+        // Committed entries are the same in every leader's log, so the logs match at least up to
+        // the commit index, even if those entries were compacted.
         let last_sent = entries.last().map_or(prev.index, Entry::index);
         let matched_index = last_sent.max(self.log.commit());
         self.store_entries(entries);

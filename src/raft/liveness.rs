@@ -1,14 +1,20 @@
 //! Handles evidence about the liveness of peers, other than complete messages and timeouts.
 //!
-//! - A refused connection shows that the leader's process is dead. The follower then drops leader stickiness and starts a pre-vote without waiting for the election timeout. If the leader is in fact alive, the other voters reject the pre-vote, and the leader's next message makes this server its follower again.
+//! - A refused connection shows that the leader's process is dead. The follower then drops leader
+//!   stickiness and starts a pre-vote without waiting for the election timeout. If the leader is in
+//!   fact alive, the other voters reject the pre-vote, and the leader's next message makes this
+//!   server its follower again.
 //! - Receiving a part of a long message counts as contact with its sender.
 //! - Time in which this server's own process was paused does not count towards any peer's timeout.
 //!
-//! After a refused connection, all followers start a pre-vote at once, and all but the best candidate abandon theirs. This *fast election* picks a candidate in one round trip. If the followers campaigned in a fixed order instead, all would have to wait for a follower that lags or is down.
+//! After a refused connection, all followers start a pre-vote at once, and all but the best
+//! candidate abandon theirs. This *fast election* picks a candidate in one round trip. If the
+//! followers campaigned in a fixed order instead, all would have to wait for a follower that lags
+//! or is down.
 
 use super::message::RaftMessage;
 use super::{Raft, RaftRole};
-use crate::types::{HUNG_DISK_MS, NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, HUNG_DISK_MS, NodeId};
 
 impl Raft {
     /// Returns the current timeouts.
@@ -17,7 +23,8 @@ impl Raft {
         &self.config.timing
     }
 
-    /// Returns the timeouts mutably, so that the caller can record the measurements from which they are derived.
+    /// Returns the timeouts mutably, so that the caller can record the measurements from which they
+    /// are derived.
     pub fn timing_mut(&mut self) -> &mut AdaptiveTiming {
         &mut self.config.timing
     }
@@ -28,13 +35,15 @@ impl Raft {
         self.durability.is_stalled(self.now_ms, limit_ms)
     }
 
-    /// Returns whether the disk has completed no write for [`HUNG_DISK_MS`]. Returns false while a snapshot is being installed, because writes then wait for the installation.
+    /// Returns whether the disk has completed no write for [`HUNG_DISK_MS`]. Returns false while a
+    /// snapshot is being installed, because writes then wait for the installation.
     #[must_use]
     pub fn is_hung(&self) -> bool {
         self.is_stalled_for(HUNG_DISK_MS) && !self.is_installing()
     }
 
-    /// Handles a refused connection to `peer`, which shows that no process listens there. If that peer is the leader, starts a pre-vote at once.
+    /// Handles a refused connection to `peer`, which shows that no process listens there. If that
+    /// peer is the leader, starts a pre-vote at once.
     pub fn on_dial_refused(&mut self, peer: NodeId, now_ms: u64) {
         self.advance_clock(now_ms);
         if self.known_leader() == Some(peer) {
@@ -44,7 +53,8 @@ impl Raft {
         }
     }
 
-    /// Records that a part of a long message from `peer` has arrived. This counts as contact, so that a slow transfer causes no election.
+    /// Records that a part of a long message from `peer` has arrived. This counts as contact, so
+    /// that a slow transfer causes no election.
     pub fn on_partial_message(&mut self, peer: NodeId, now_ms: u64) {
         self.advance_clock(now_ms);
         let now_ms = self.now_ms;
@@ -52,12 +62,21 @@ impl Raft {
             progress.record_contact(now_ms);
         } else if self.known_leader() == Some(peer) {
             self.follow_leader(peer);
-            // The leader's heartbeats may be queued behind that message. Reply anyway, so that the leader does not step down for lack of contact.
-            self.send(peer, RaftMessage::HeartbeatReply { term: self.term(), round: RaftMessage::DELIVERY_CHECK_ROUND });
+            // The leader's heartbeats may be queued behind that message. Reply anyway, so that the
+            // leader does not step down for lack of contact.
+            self.send(
+                peer,
+                RaftMessage::HeartbeatReply {
+                    term: self.term(),
+                    round: RaftMessage::DELIVERY_CHECK_ROUND,
+                },
+            );
         }
     }
 
-    /// Records that this process did not run for the last `paused_ms`, and extends the election, contact, disk and transfer timeouts by that time. Messages may have arrived unread during the pause, so the pause is no evidence that a peer has failed.
+    /// Records that this process did not run for the last `paused_ms`, and extends the election,
+    /// contact, disk and transfer timeouts by that time. Messages may have arrived unread during
+    /// the pause, so the pause is no evidence that a peer has failed.
     pub fn on_process_pause(&mut self, paused_ms: u64, now_ms: u64) {
         self.advance_clock(now_ms);
         let shifted = |at_ms: u64| (at_ms + paused_ms).min(self.now_ms);

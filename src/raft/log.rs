@@ -1,4 +1,5 @@
-//! Stores the Raft log and the configurations that it contains. Only recent entries are kept in memory.
+//! Stores the Raft log and the configurations that it contains. Only recent entries are kept in
+//! memory.
 //!
 //! ```text
 //!            base     snapshot                  applying   commit  submitted  last
@@ -7,20 +8,27 @@
 //!             |      only on disk        |              in memory              |
 //! ```
 //!
-//! Entries up to *applying* were returned in a Ready to be applied, as in etcd/raft. Entries up to *submitted* were returned in a Ready to be written to disk.
+//! Entries up to *applying* were returned in a Ready to be applied, as in etcd/raft. Entries up to
+//! *submitted* were returned in a Ready to be written to disk.
 //!
 //! After a restart all entries are only on disk, so they are read back from there to be applied.
 //!
-//! The durable index (see `durability`) lies between the first entry in memory and *submitted*. On a slow disk it can be below *applying*, because a majority can commit entries without this server.
+//! The durable index (see `durability`) lies between the first entry in memory and *submitted*. On
+//! a slow disk it can be below *applying*, because a majority can commit entries without this
+//! server.
 
 use std::collections::VecDeque;
 
 use super::fetched::{FetchedEntries, take_up_to_bytes};
 use super::message::LogPosition;
 use super::ready::ApplyLimit;
-use crate::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta, StoredLogSummary};
+use crate::types::{
+    Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta, StoredLogSummary,
+};
 
-/// The number of entries in memory above which old ones are evicted. Entries that are not yet durable or not yet returned to be applied always stay. The count is limited as well as the size, because a small entry may keep a larger shared buffer allocated.
+/// The number of entries in memory above which old ones are evicted. Entries that are not yet
+/// durable or not yet returned to be applied always stay. The count is limited as well as the size,
+/// because a small entry may keep a larger shared buffer allocated.
 const MAX_ENTRIES_IN_MEMORY: usize = 512;
 
 /// The log of one server.
@@ -31,21 +39,28 @@ pub(super) struct RaftLog {
     base: LogPosition,
     /// The entries after `base` that are only on disk.
     disk_only: StoredLogSummary,
-    /// The newest entries, which follow those that are only on disk. The whole log is contiguous, and its terms never decrease.
+    /// The newest entries, which follow those that are only on disk. The whole log is contiguous,
+    /// and its terms never decrease.
     in_memory: VecDeque<Entry>,
     in_memory_bytes: usize,
     /// Committed entries that were read back from the disk and wait to be applied.
     fetched: FetchedEntries,
-    /// The newest durable snapshot. Its index is at least `base.index`, and at most the last index that was returned to be applied.
+    /// The newest durable snapshot. Its index is at least `base.index`, and at most the last index
+    /// that was returned to be applied.
     snapshot: SnapshotMeta,
     /// The commit index: a majority has stored the entries up to it, and they never change. It
     /// never falls and never exceeds the last index.
     commit: Index,
-    /// Entries up to this index were returned in a Ready to be applied. It never falls, so each entry is returned once. It never exceeds the commit index or the last index submitted to the disk.
+    /// Entries up to this index were returned in a Ready to be applied. It never falls, so each
+    /// entry is returned once. It never exceeds the commit index or the last index submitted to the
+    /// disk.
     applying: Index,
-    /// Entries up to this index were returned in a Ready to be written to disk. Truncation lowers it.
+    /// Entries up to this index were returned in a Ready to be written to disk. Truncation lowers
+    /// it.
     submitted: Index,
-    /// The configurations with their indexes, oldest first. The first is committed, so truncation never removes it. The last is active, because a configuration takes effect when it is appended (§6).
+    /// The configurations with their indexes, oldest first. The first is committed, so truncation
+    /// never removes it. The last is active, because a configuration takes effect when it is
+    /// appended (§6).
     configurations: Vec<(Index, Configuration)>,
 }
 
@@ -54,7 +69,11 @@ impl RaftLog {
     ///
     /// # Panics
     /// When entries between the snapshot and the log are missing.
-    pub(super) fn recover(snapshot: SnapshotMeta, disk_only: StoredLogSummary, entries: Vec<Entry>) -> RaftLog {
+    pub(super) fn recover(
+        snapshot: SnapshotMeta,
+        disk_only: StoredLogSummary,
+        entries: Vec<Entry>,
+    ) -> RaftLog {
         assert!(
             disk_only.first().is_none_or(|first| first == snapshot.index.next()),
             "the stored entries do not follow the snapshot at {}",
@@ -79,7 +98,8 @@ impl RaftLog {
         let base_index = log.base.index;
         let at_base = entries.iter().find(|entry| entry.index() == base_index);
         if at_base.is_some_and(|entry| entry.term() != log.base.term) {
-            // The server crashed after it installed the snapshot, but before it deleted the old log that conflicts with the snapshot. Discard those entries now (§7).
+            // The server crashed after it installed the snapshot, but before it deleted the old log
+            // that conflicts with the snapshot. Discard those entries now (§7).
             return log;
         }
 
@@ -190,7 +210,8 @@ impl RaftLog {
         entries.map(Entry::len_bytes).sum()
     }
 
-    /// Asserts the invariants between the log's indexes. `durable` is the index up to which the log is on disk.
+    /// Asserts the invariants between the log's indexes. `durable` is the index up to which the log
+    /// is on disk.
     pub(super) fn assert_order(&self, durable: Index) {
         assert!(self.applying <= self.commit, "only committed entries are applied");
         assert!(self.commit <= self.last_index(), "committed entries are in the log");
@@ -214,7 +235,8 @@ impl RaftLog {
         self.in_memory.push_back(entry);
     }
 
-    /// Drops the entry at the given index and all later entries. Configurations among them are no longer active (§6).
+    /// Drops the entry at the given index and all later entries. Configurations among them are no
+    /// longer active (§6).
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,
@@ -249,7 +271,8 @@ impl RaftLog {
         entries
     }
 
-    /// Returns the next committed entries that `limit` allows, up to `max_bytes`. Each entry is returned once.
+    /// Returns the next committed entries that `limit` allows, up to `max_bytes`. Each entry is
+    /// returned once.
     pub(super) fn take_committed(
         &mut self,
         limit: ApplyLimit,
@@ -282,7 +305,8 @@ impl RaftLog {
         entries
     }
 
-    /// Returns the index from which the driver must read, if the next entry to apply is only on disk. Returns `None` if that entry is already buffered or a read is in progress.
+    /// Returns the index from which the driver must read, if the next entry to apply is only on
+    /// disk. Returns `None` if that entry is already buffered or a read is in progress.
     pub(super) fn begin_read(&mut self) -> Option<Index> {
         let next = self.applying.next();
         (self.is_disk_only(next) && self.fetched.begin_read(next)).then_some(next)
@@ -293,7 +317,9 @@ impl RaftLog {
         self.fetched.finish_read(entries);
     }
 
-    /// Evicts the oldest entries from memory while the entries there exceed `max_bytes` or [`MAX_ENTRIES_IN_MEMORY`]. An entry is only evicted once it is durable and was returned to be applied.
+    /// Evicts the oldest entries from memory while the entries there exceed `max_bytes` or
+    /// [`MAX_ENTRIES_IN_MEMORY`]. An entry is only evicted once it is durable and was returned to
+    /// be applied.
     pub(super) fn evict(&mut self, durable: Index, max_bytes: usize) {
         let first_kept = self.applying.min(durable).next();
         while (self.in_memory_bytes > max_bytes || self.in_memory.len() > MAX_ENTRIES_IN_MEMORY)
@@ -301,7 +327,8 @@ impl RaftLog {
         {}
     }
 
-    /// Evicts the oldest entry from memory if its index is before `end`. Returns whether an entry was evicted.
+    /// Evicts the oldest entry from memory if its index is before `end`. Returns whether an entry
+    /// was evicted.
     fn evict_before(&mut self, end: Index) -> bool {
         let Some(entry) = self.in_memory.pop_front_if(|entry| entry.index() < end) else {
             return false;
@@ -341,9 +368,13 @@ impl RaftLog {
             self.base = base;
         }
 
-        debug_assert!(self.base.index <= self.snapshot.index, "the snapshot covers all compacted entries");
+        debug_assert!(
+            self.base.index <= self.snapshot.index,
+            "the snapshot covers all compacted entries"
+        );
 
-        // Of the configurations in compacted entries, keep only the latest: it is still in effect at the first kept entry.
+        // Of the configurations in compacted entries, keep only the latest: it is still in effect
+        // at the first kept entry.
         let compacted_count =
             self.configurations.partition_point(|(index, _)| *index <= first_kept.prev());
         self.configurations.drain(..compacted_count.saturating_sub(1));
@@ -369,7 +400,8 @@ impl RaftLog {
         self.configurations.last().expect("the first configuration is never dropped")
     }
 
-    /// Returns the position of the last entry that is only on disk, or the base if there is none. The entries in memory follow it.
+    /// Returns the position of the last entry that is only on disk, or the base if there is none.
+    /// The entries in memory follow it.
     fn last_disk_only(&self) -> LogPosition {
         self.disk_only.last().map_or(self.base, |(index, term)| LogPosition { index, term })
     }
@@ -380,7 +412,9 @@ impl RaftLog {
     }
 }
 
-/// Returns whether an entry must be durable on this server before it is applied: a configuration change or a format upgrade. Applying these has effects outside the log, such as deleting files, so a crash must not lose the entry afterwards.
+/// Returns whether an entry must be durable on this server before it is applied: a configuration
+/// change or a format upgrade. Applying these has effects outside the log, such as deleting files,
+/// so a crash must not lose the entry afterwards.
 fn must_be_durable_to_apply(entry: &Entry) -> bool {
     entry.kind() == EntryKind::Configuration || entry.upgrade().is_some()
 }

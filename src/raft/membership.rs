@@ -7,9 +7,14 @@
 //!                     | from its append on                  | when the joint one commits
 //! ```
 //!
-//! A server uses a configuration as soon as it appends it, committed or not, and until it is truncated; the `log` module tracks this. A change that leaves the voters unchanged affects no majority, so it needs only a single entry.
+//! A server uses a configuration as soon as it appends it, committed or not, and until it is
+//! truncated; the `log` module tracks this. A change that leaves the voters unchanged affects no
+//! majority, so it needs only a single entry.
 //!
-//! The leader accepts a change only if the previous one is complete (committed and not joint) and an entry of its own term is committed. Otherwise two disjoint majorities could exist. This is the bug in single-server membership changes that was reported in 2015; joint consensus has it too while configurations are uncommitted.
+//! The leader accepts a change only if the previous one is complete (committed and not joint) and
+//! an entry of its own term is committed. Otherwise two disjoint majorities could exist. This is
+//! the bug in single-server membership changes that was reported in 2015; joint consensus has it
+//! too while configurations are uncommitted.
 
 use std::collections::BTreeSet;
 
@@ -20,10 +25,12 @@ use super::progress::Progress;
 use super::{Raft, RaftRole};
 use crate::types::{Configuration, Index, NodeId};
 
-/// The maximum number of members of a new configuration, including learners. The limit ensures that the joint configuration, which also lists the current voters, fits into one entry.
+/// The maximum number of members of a new configuration, including learners. The limit ensures that
+/// the joint configuration, which also lists the current voters, fits into one entry.
 const MAX_TARGET_MEMBERS: usize = 32;
 
-/// The reason why a configuration change was rejected. The configuration was not appended to the log and never becomes active.
+/// The reason why a configuration change was rejected. The configuration was not appended to the
+/// log and never becomes active.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ConfChangeError {
     /// This server is not the leader.
@@ -59,7 +66,10 @@ impl Raft {
     ///
     /// # Errors
     /// When this server cannot accept the change; see [`ConfChangeError`].
-    pub fn propose_configuration(&mut self, target: Configuration) -> Result<Index, ConfChangeError> {
+    pub fn propose_configuration(
+        &mut self,
+        target: Configuration,
+    ) -> Result<Index, ConfChangeError> {
         let RaftRole::Leader(leader) = &self.role else {
             return Err(ConfChangeError::NotLeader { leader: self.leader });
         };
@@ -79,7 +89,8 @@ impl Raft {
         }
 
         let current = self.log.configuration();
-        let first_step = if target.voters == current.voters { target } else { enter_joint(current, target) };
+        let first_step =
+            if target.voters == current.voters { target } else { enter_joint(current, target) };
         Ok(self.append_configuration(&first_step))
     }
 
@@ -90,7 +101,9 @@ impl Raft {
 
     /// Continues a configuration change after the commit index has advanced.
     ///
-    /// Once a joint configuration is committed, the leader appends the final configuration. Once that is committed, the leader stops replicating to removed members, and steps down if it is no longer a voter.
+    /// Once a joint configuration is committed, the leader appends the final configuration. Once
+    /// that is committed, the leader stops replicating to removed members, and steps down if it is
+    /// no longer a voter.
     pub(super) fn advance_membership(&mut self) {
         if self.log.configuration_index() > self.log.commit() {
             return;
@@ -118,12 +131,15 @@ impl Raft {
             leader.progress.entry(peer).or_insert_with(|| Progress::new(index, self.now_ms));
         }
 
-        // The majority of the new configuration may already have confirmed the read rounds in flight.
+        // The majority of the new configuration may already have confirmed the read rounds in
+        // flight.
         self.finish_read_rounds();
         index
     }
 
-    /// Stops replicating to removed members, after sending each a last append with the commit index so that it learns of its removal. If that message is lost, the removed server can learn of its removal from any member.
+    /// Stops replicating to removed members, after sending each a last append with the commit index
+    /// so that it learns of its removal. If that message is lost, the removed server can learn of
+    /// its removal from any member.
     fn drop_removed_peers(&mut self) {
         let RaftRole::Leader(leader) = &self.role else { return };
         let is_member = |peer: &&NodeId| self.log.configuration().contains(**peer);

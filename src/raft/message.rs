@@ -22,7 +22,8 @@ impl From<&Entry> for LogPosition {
     }
 }
 
-/// A message between two Raft servers. Some may only be sent once the sender's state is durable; see [`RaftMessage::waits_for_disk`].
+/// A message between two Raft servers. Some may only be sent once the sender's state is durable;
+/// see [`RaftMessage::waits_for_disk`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RaftMessage {
     /// Asks for a vote in a possible campaign (thesis §9.6). It changes no state at the receiver.
@@ -45,7 +46,8 @@ pub enum RaftMessage {
         term: Term,
         /// The last entry of the sender's log.
         last: LogPosition,
-        /// True if the campaign is part of a leadership transfer. Voters then respond even if they have recent contact with the leader (thesis §3.10).
+        /// True if the campaign is part of a leadership transfer. Voters then respond even if they
+        /// have recent contact with the leader (thesis §3.10).
         transfer: bool,
     },
     /// Answers a vote request.
@@ -55,7 +57,8 @@ pub enum RaftMessage {
         /// Whether the voter granted its vote.
         granted: bool,
     },
-    /// Replicates entries (AppendEntries, §5.3). An append without entries checks whether the logs match at `prev`, and lets the follower commit up to there.
+    /// Replicates entries (AppendEntries, §5.3). An append without entries checks whether the logs
+    /// match at `prev`, and lets the follower commit up to there.
     Append {
         /// The leader's term.
         term: Term,
@@ -79,7 +82,8 @@ pub enum RaftMessage {
         term: Term,
         /// The index of `prev` in the rejected append.
         prev_index: Index,
-        /// The follower's last position at or before `prev` whose term is at most that of `prev`. The logs cannot match after it, so the leader skips back to there for its next probe.
+        /// The follower's last position at or before `prev` whose term is at most that of `prev`.
+        /// The logs cannot match after it, so the leader skips back to there for its next probe.
         hint: LogPosition,
     },
     /// Maintains leadership, carries the commit index, and confirms reads.
@@ -88,7 +92,8 @@ pub enum RaftMessage {
         term: Term,
         /// The commit index, limited to the follower's match index.
         commit: Index,
-        /// The round number, which the reply repeats. A majority of replies confirms the reads of this and all earlier rounds (thesis §6.4).
+        /// The round number, which the reply repeats. A majority of replies confirms the reads of
+        /// this and all earlier rounds (thesis §6.4).
         round: u64,
     },
     /// Answers a heartbeat and confirms that the sender still follows the leader.
@@ -105,7 +110,8 @@ pub enum RaftMessage {
         /// The commit index, limited to the follower's match index.
         commit: Index,
     },
-    /// Asks the leader for the read index of a follower's batch of reads: the index that the follower must apply before it serves them (thesis §6.4).
+    /// Asks the leader for the read index of a follower's batch of reads: the index that the
+    /// follower must apply before it serves them (thesis §6.4).
     ReadIndex {
         /// The follower's term.
         term: Term,
@@ -139,7 +145,8 @@ pub enum RaftMessage {
         /// Whether this is the last chunk of the file.
         last: bool,
     },
-    /// Acknowledges snapshot chunks, and names the next offset that the follower needs. The last chunk is answered with [`RaftMessage::Appended`] instead, once the snapshot is installed.
+    /// Acknowledges snapshot chunks, and names the next offset that the follower needs. The last
+    /// chunk is answered with [`RaftMessage::Appended`] instead, once the snapshot is installed.
     SnapshotAck {
         /// The follower's term.
         term: Term,
@@ -156,7 +163,9 @@ pub enum RaftMessage {
 }
 
 impl RaftMessage {
-    /// The round number that marks a heartbeat, and its reply, as a delivery check (see `delivery`). Such a heartbeat is sent on the same connection as the entries, so its reply proves that they arrived. It confirms no read.
+    /// The round number that marks a heartbeat, and its reply, as a delivery check (see
+    /// `delivery`). Such a heartbeat is sent on the same connection as the entries, so its reply
+    /// proves that they arrived. It confirms no read.
     pub(super) const DELIVERY_CHECK_ROUND: u64 = 0;
 
     /// Returns the term that the message carries.
@@ -185,7 +194,10 @@ impl RaftMessage {
     /// Returns whether the message may be sent only once the sender's state is durable: it reveals
     /// a term, a vote, stored entries or snapshot bytes that a crash must not undo.
     ///
-    /// Appends do not wait: a leader sends its entries at once, and counts itself towards the majority when they are durable (thesis §10.2.1). Heartbeat replies do not wait either. They only state that the sender has not voted in a later term, and a vote is never sent before it is durable.
+    /// Appends do not wait: a leader sends its entries at once, and counts itself towards the
+    /// majority when they are durable (thesis §10.2.1). Heartbeat replies do not wait either. They
+    /// only state that the sender has not voted in a later term, and a vote is never sent before it
+    /// is durable.
     #[must_use]
     pub fn waits_for_disk(&self) -> bool {
         match self {
@@ -208,7 +220,8 @@ impl RaftMessage {
         }
     }
 
-    /// Returns whether this message makes an `earlier` one redundant: both are append acknowledgements of the same term, and this one acknowledges at least as much.
+    /// Returns whether this message makes an `earlier` one redundant: both are append
+    /// acknowledgements of the same term, and this one acknowledges at least as much.
     #[must_use]
     pub fn covers(&self, earlier: &RaftMessage) -> bool {
         match (self, earlier) {
@@ -220,7 +233,8 @@ impl RaftMessage {
         }
     }
 
-    /// Returns whether the message is time-critical, and should bypass the entries and snapshot chunks that are queued for its receiver.
+    /// Returns whether the message is time-critical, and should bypass the entries and snapshot
+    /// chunks that are queued for its receiver.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         match self {
@@ -243,9 +257,13 @@ impl RaftMessage {
         }
     }
 
-    /// Returns whether the message is a pre-vote request or a granted pre-vote. These carry a term that the candidate has not entered yet, so the receiver must not adopt it.
+    /// Returns whether the message is a pre-vote request or a granted pre-vote. These carry a term
+    /// that the candidate has not entered yet, so the receiver must not adopt it.
     pub(super) fn has_future_term(&self) -> bool {
-        matches!(self, RaftMessage::PreVote { .. } | RaftMessage::PreVoteReply { granted: true, .. })
+        matches!(
+            self,
+            RaftMessage::PreVote { .. } | RaftMessage::PreVoteReply { granted: true, .. }
+        )
     }
 
     /// Returns whether the message is a vote request that is not part of a leadership transfer.
@@ -253,7 +271,8 @@ impl RaftMessage {
         matches!(self, RaftMessage::Vote { transfer: false, .. })
     }
 
-    /// Returns whether only a leader or a candidate sends this message. If its term is outdated, the receiver responds with the current term so that the sender steps down.
+    /// Returns whether only a leader or a candidate sends this message. If its term is outdated,
+    /// the receiver responds with the current term so that the sender steps down.
     pub(super) fn is_from_leader_or_candidate(&self) -> bool {
         match self {
             RaftMessage::Vote { .. }
@@ -277,7 +296,8 @@ impl RaftMessage {
 }
 
 impl LogPosition {
-    /// Returns whether a log that ends at this position is at least as up-to-date as one that ends at `other` (§5.4.1).
+    /// Returns whether a log that ends at this position is at least as up-to-date as one that ends
+    /// at `other` (§5.4.1).
     pub(super) fn is_up_to_date_with(self, other: LogPosition) -> bool {
         (self.term, self.index) >= (other.term, other.index)
     }

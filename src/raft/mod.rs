@@ -32,29 +32,38 @@
 //!           newer term; leader only: no majority, undelivered entries, stalled disk, or removal
 //! ```
 //!
-//! - `election`: pre-votes, votes, leader stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2, §9.6).
+//! - `election`: pre-votes, votes, leader stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2,
+//!   §9.6).
 //! - `liveness`: refused connections, partly received messages, and pauses of this process.
 //! - `delivery`: makes a leader step down if its entries do not reach the followers.
 //! - `disk_stall`: makes a leader step down if only its own disk has stalled.
-//! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis §10.2.1); `progress` tracks one follower, and `latency` its speed.
+//! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis
+//!   §10.2.1); `progress` tracks one follower, and `latency` its speed.
 //! - `follower`: received appends, heartbeats and commit notifications.
 //! - `membership`: joint consensus and learners (§6, thesis §4.2.1).
-//! - `read_index`: linearizable reads without log entries (thesis §6.4); `spacing` limits the rate of their heartbeat rounds.
+//! - `read_index`: linearizable reads without log entries (thesis §6.4); `spacing` limits the rate
+//!   of their heartbeat rounds.
 //! - `transfer`: leadership transfer (thesis §3.10); `rank` chooses the successor.
-//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `snapshot_window` has its flow control.
+//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7);
+//!   `snapshot_window` has its flow control.
 //! - `check`: rejects messages that no correct member can have sent.
-//! - `log`, `fetched`, `durability`, `quorum`: the log, entries read back from the disk, the durable part of the log, and majorities.
+//! - `log`, `fetched`, `durability`, `quorum`: the log, entries read back from the disk, the
+//!   durable part of the log, and majorities.
 //!
 //! # Architecture invariants
-//! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash could contradict is sent only after the state that it reports is durable: [`RaftMessage::waits_for_disk`] identifies these messages, and [`Ready`] has a separate list for them. Time may jump: every deadline is counted from the time at which it is set, so a long stall causes one timeout, not several.
+//! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash
+//! could contradict is sent only after the state that it reports is durable:
+//! [`RaftMessage::waits_for_disk`] identifies these messages, and [`Ready`] has a separate list for
+//! them. Time may jump: every deadline is counted from the time at which it is set, so a long stall
+//! causes one timeout, not several.
 //!
 //! Not implemented: sessions and exactly-once writes, which belong to the state machine (§8), and
 //! leader leases (thesis §6.4.1).
 
 mod check;
-mod snapshot_window;
 mod config;
 mod delivery;
+mod disk_stall;
 mod durability;
 mod election;
 mod fetched;
@@ -71,8 +80,8 @@ mod read_index;
 mod ready;
 mod replication;
 mod snapshot;
+mod snapshot_window;
 mod spacing;
-mod disk_stall;
 mod status;
 mod transfer;
 pub mod wire;
@@ -84,11 +93,11 @@ use std::collections::BTreeMap;
 
 pub use check::ImpossibleMessage;
 pub use config::{
-    Config, MAX_COMMITTED_BYTES, MAX_PENDING_READS, MAX_SNAPSHOT_CHUNK_BYTES, MAX_PENDING_ENTRY_BYTES,
-    RecoveredRaftState,
+    Config, MAX_COMMITTED_BYTES, MAX_PENDING_ENTRY_BYTES, MAX_PENDING_READS,
+    MAX_SNAPSHOT_CHUNK_BYTES, RecoveredRaftState,
 };
 pub use membership::ConfChangeError;
-pub use message::{RaftMessage, LogPosition};
+pub use message::{LogPosition, RaftMessage};
 pub use progress::ProgressState;
 pub use rank::{LeaderHealth, LeaderRank};
 pub use read_index::ReadIndexError;
@@ -98,16 +107,16 @@ pub use ready::{
 };
 pub use replication::ProposeError;
 pub use spacing::BatchSpacing;
-pub use status::{RaftSummary, PeerStatus, RoleName, RaftStatus};
+pub use status::{PeerStatus, RaftStatus, RaftSummary, RoleName};
 pub use transfer::TransferError;
 
+use disk_stall::DiskStallDetector;
 use durability::DurabilityTracker;
-use election::{VoteTracker, CandidateState, CompetingCandidates};
+use election::{CandidateState, CompetingCandidates, VoteTracker};
 use log::RaftLog;
 use progress::Progress;
 use read_index::{ForwardedReads, ReadRounds};
 use snapshot::IncomingSnapshot;
-use disk_stall::DiskStallDetector;
 use status::RecentCommits;
 use transfer::LeaderTransfer;
 
@@ -132,9 +141,12 @@ pub struct Raft {
     leader_contact_ms: u64,
     /// The term of the last message from a leader; `None` if there has been none since the start.
     leader_contact_term: Option<Term>,
-    /// Until this time, pre-votes are retried after about two round trips instead of an election timeout. It is set when a refused connection shows that the leader's process is dead.
+    /// Until this time, pre-votes are retried after about two round trips instead of an election
+    /// timeout. It is set when a refused connection shows that the leader's process is dead.
     fast_election_until_ms: u64,
-    /// The time at which this server voted for another server. It is cleared by contact with a leader and by a new term. For a while after voting, this server grants no pre-vote, so that the election can finish.
+    /// The time at which this server voted for another server. It is cleared by contact with a
+    /// leader and by a new term. For a while after voting, this server grants no pre-vote, so that
+    /// the election can finish.
     voted_at_ms: Option<u64>,
     /// The term that this server recovered from its disk when it started.
     startup_term: Term,
@@ -142,7 +154,9 @@ pub struct Raft {
     election_deadline_ms: u64,
     /// Before this time, the server starts no pre-vote and grants no vote.
     abstains_until_ms: u64,
-    /// True if this server is a learner and has rejected a pre-vote because its own log has a newer term. The candidate may be unable to win without that vote, so this learner campaigns at its next election deadline.
+    /// True if this server is a learner and has rejected a pre-vote because its own log has a newer
+    /// term. The candidate may be unable to win without that vote, so this learner campaigns at its
+    /// next election deadline.
     blocks_election: bool,
     competitors: CompetingCandidates,
     /// The health and priority of each voter, which decide the preferred leader.
@@ -174,13 +188,17 @@ enum RaftRole {
 /// The state that only a leader has.
 #[derive(Clone, Debug)]
 struct LeaderState {
-    /// The replication progress of all other members. A removed member stays until its removal is committed.
+    /// The replication progress of all other members. A removed member stays until its removal is
+    /// committed.
     progress: BTreeMap<NodeId, Progress>,
-    /// The index of the no-op entry that begins this leader's term. Earlier entries are not committed by counting replicas (§5.4.2). Until this entry commits, the leader's commit index may be lower than that of the previous leader.
+    /// The index of the no-op entry that begins this leader's term. Earlier entries are not
+    /// committed by counting replicas (§5.4.2). Until this entry commits, the leader's commit index
+    /// may be lower than that of the previous leader.
     term_start: Index,
     /// The entries up to this index are both committed and durable on this server.
     durable_commit: Index,
-    /// The total size of the entries that are uncommitted or not yet durable on this server. Proposals are rejected when it would exceed [`MAX_PENDING_ENTRY_BYTES`].
+    /// The total size of the entries that are uncommitted or not yet durable on this server.
+    /// Proposals are rejected when it would exceed [`MAX_PENDING_ENTRY_BYTES`].
     pending_entry_bytes: usize,
     /// The time of the next heartbeat. Read rounds do not postpone it, because the leader's
     /// periodic checks must also run under constant reads.
@@ -188,7 +206,8 @@ struct LeaderState {
     recent_commits: RecentCommits,
     reads: ReadRounds,
     transfer: Option<LeaderTransfer>,
-    /// The targets of recent leadership transfers that failed, each with the time of the failure. The next transfer prefers another target.
+    /// The targets of recent leadership transfers that failed, each with the time of the failure.
+    /// The next transfer prefers another target.
     failed_transfers: BTreeMap<NodeId, u64>,
     disk_stall: DiskStallDetector,
 }
@@ -232,7 +251,8 @@ impl Raft {
             prng,
         };
 
-        // A crash may have left entries of a new term on disk before the hard state with that term was written.
+        // A crash may have left entries of a new term on disk before the hard state with that term
+        // was written.
         raft.enter_term(raft.log.last().term);
 
         // A sole voter keeps its expired deadline, so it elects itself at the first tick.
@@ -247,7 +267,8 @@ impl Raft {
     pub fn next_deadline_ms(&self) -> u64 {
         match &self.role {
             RaftRole::Leader(leader) => {
-                let delayed = leader.progress.values().filter_map(|progress| progress.deadline_ms(&self.log));
+                let delayed =
+                    leader.progress.values().filter_map(|progress| progress.deadline_ms(&self.log));
                 let round_ms = leader.reads.deadline_ms(self.now_ms);
                 delayed.fold(leader.heartbeat_deadline_ms.min(round_ms), u64::min)
             }
@@ -275,7 +296,9 @@ impl Raft {
     /// Handles a message. It may be old, repeated, out of order, or from a non-member.
     ///
     /// # Errors
-    /// When no correct member can have sent the message. The message then has no effect, with one exception: a term that is too far ahead raises this server's term by the maximum step, so that servers with distant terms eventually converge.
+    /// When no correct member can have sent the message. The message then has no effect, with one
+    /// exception: a term that is too far ahead raises this server's term by the maximum step, so
+    /// that servers with distant terms eventually converge.
     pub fn step(
         &mut self,
         from: NodeId,
@@ -295,7 +318,8 @@ impl Raft {
             return Ok(());
         }
 
-        // Record the contact for check-quorum. A pre-vote request does not count, because it shows that its sender no longer receives this leader's messages.
+        // Record the contact for check-quorum. A pre-vote request does not count, because it shows
+        // that its sender no longer receives this leader's messages.
         if let RaftRole::Leader(leader) = &mut self.role
             && !message.has_future_term()
             && let Some(progress) = leader.progress.get_mut(&from)
@@ -305,37 +329,49 @@ impl Raft {
 
         match message {
             RaftMessage::PreVote { term, last } => self.on_pre_vote(from, term, last),
-            RaftMessage::PreVoteReply { term, granted } => self.on_pre_vote_reply(from, term, granted),
+            RaftMessage::PreVoteReply { term, granted } => {
+                self.on_pre_vote_reply(from, term, granted)
+            }
             RaftMessage::Vote { last, .. } => self.on_vote(from, last),
             RaftMessage::VoteReply { granted, .. } => self.on_vote_reply(from, granted),
             RaftMessage::Append { prev, commit, entries, .. } => {
                 self.on_append(from, prev, commit, entries);
             }
             RaftMessage::Appended { match_index, .. } => self.on_appended(from, match_index),
-            RaftMessage::Rejected { prev_index, hint, .. } => self.on_rejected(from, prev_index, hint),
+            RaftMessage::Rejected { prev_index, hint, .. } => {
+                self.on_rejected(from, prev_index, hint)
+            }
             RaftMessage::Heartbeat { commit, round, .. } => self.on_heartbeat(from, commit, round),
             RaftMessage::HeartbeatReply { round, .. } => self.on_heartbeat_reply(from, round),
             RaftMessage::Commit { commit, .. } => self.on_commit(from, commit),
             RaftMessage::ReadIndex { batch, .. } => self.on_read_index(from, batch),
-            RaftMessage::ReadIndexReply { batch, index, .. } => self.on_read_index_reply(batch, index),
+            RaftMessage::ReadIndexReply { batch, index, .. } => {
+                self.on_read_index_reply(batch, index)
+            }
             RaftMessage::TimeoutNow { .. } => self.on_timeout_now(from),
             RaftMessage::SnapshotChunk { meta, offset, data, last, .. } => {
                 self.on_snapshot_chunk(from, SnapshotWrite { meta: *meta, offset, data, last });
             }
-            RaftMessage::SnapshotAck { index, offset, .. } => self.on_snapshot_ack(from, index, offset),
+            RaftMessage::SnapshotAck { index, offset, .. } => {
+                self.on_snapshot_ack(from, index, offset)
+            }
             RaftMessage::NewerTerm { .. } => {}
         }
         Ok(())
     }
 
-    /// Returns the collected outputs, or `None` if there are none. Appends and read rounds are only created here, so all proposals and reads since the previous call are batched into the same messages.
+    /// Returns the collected outputs, or `None` if there are none. Appends and read rounds are only
+    /// created here, so all proposals and reads since the previous call are batched into the same
+    /// messages.
     #[must_use]
     pub fn ready(&mut self) -> Option<Ready> {
         self.start_read_round();
         self.forward_reads();
         self.replicate();
 
-        // Collect the committed entries before the new entries are marked as submitted. The driver chose the apply limit before it saw the new entries, so they may only be applied in a later Ready.
+        // Collect the committed entries before the new entries are marked as submitted. The driver
+        // chose the apply limit before it saw the new entries, so they may only be applied in a
+        // later Ready.
         self.collect_committed();
         self.outbox.entries = self.log.take_unsubmitted();
         if self.hard_state != self.submitted_hard_state {
@@ -370,7 +406,8 @@ impl Raft {
         }
     }
 
-    /// Sets which committed entries later Readys may return. The initial limit is [`ApplyLimit::Durable`].
+    /// Sets which committed entries later Readys may return. The initial limit is
+    /// [`ApplyLimit::Durable`].
     pub fn set_apply_limit(&mut self, limit: ApplyLimit) {
         self.apply_limit = limit;
     }
@@ -394,10 +431,13 @@ impl Raft {
         }
     }
 
-    /// Records a durable snapshot at `meta.index` and drops the log before `first_retained`. Retaining some entries before the snapshot lets a slow follower catch up without a snapshot transfer.
+    /// Records a durable snapshot at `meta.index` and drops the log before `first_retained`.
+    /// Retaining some entries before the snapshot lets a slow follower catch up without a snapshot
+    /// transfer.
     ///
     /// # Panics
-    /// When the snapshot exceeds the applied or the durable entries, or entries after it would be dropped.
+    /// When the snapshot exceeds the applied or the durable entries, or entries after it would be
+    /// dropped.
     pub fn compact(&mut self, meta: SnapshotMeta, first_retained: Index) {
         self.log.compact(meta, first_retained);
         self.log.assert_order(self.durability.index());
@@ -418,16 +458,22 @@ impl Raft {
         }
     }
 
-    /// Evicts applied, durable entries from memory while the entries in memory exceed `max_bytes`. They can still be read back from the disk.
+    /// Evicts applied, durable entries from memory while the entries in memory exceed `max_bytes`.
+    /// They can still be read back from the disk.
     pub fn evict(&mut self, max_bytes: usize) {
         self.log.evict(self.durability.index(), max_bytes);
     }
 
-    /// Completes a [`LogRead`] with consecutive entries from the disk, or with none if they were deleted or are corrupt. In that case the follower that needs them is sent a snapshot, if one covers them.
+    /// Completes a [`LogRead`] with consecutive entries from the disk, or with none if they were
+    /// deleted or are corrupt. In that case the follower that needs them is sent a snapshot, if one
+    /// covers them.
     pub fn entries_read(&mut self, read: LogRead, mut entries: Vec<Entry>, now_ms: u64) {
         self.advance_clock(now_ms);
-        // The log may have been truncated or compacted during the read. Keep the entries whose index and term are still in the log: those are unchanged (§5.3).
-        entries.truncate(entries.iter().take_while(|entry| self.log.contains((*entry).into())).count());
+        // The log may have been truncated or compacted during the read. Keep the entries whose
+        // index and term are still in the log: those are unchanged (§5.3).
+        entries.truncate(
+            entries.iter().take_while(|entry| self.log.contains((*entry).into())).count(),
+        );
 
         if read.to == self.config.id {
             self.log.end_read(entries);
@@ -441,13 +487,17 @@ impl Raft {
 
     /// Returns whether a committed entry is not yet available to be applied on this server.
     ///
-    /// `committed` is a commit index that the caller has learned elsewhere; Raft's own commit index counts too. Returns false while a snapshot is being installed, which will supply the entries.
+    /// `committed` is a commit index that the caller has learned elsewhere; Raft's own commit index
+    /// counts too. Returns false while a snapshot is being installed, which will supply the
+    /// entries.
     #[must_use]
     pub fn is_missing_committed(&self, committed: Index) -> bool {
         !self.is_installing() && committed.max(self.log.commit()) > self.available_index()
     }
 
-    /// Returns the highest index that this server can apply without waiting for the network or a disk write: the last entry that is committed and durable, or was already returned to be applied.
+    /// Returns the highest index that this server can apply without waiting for the network or a
+    /// disk write: the last entry that is committed and durable, or was already returned to be
+    /// applied.
     #[must_use]
     pub fn available_index(&self) -> Index {
         self.log.commit().min(self.durability.index()).max(self.log.applying())
@@ -471,11 +521,14 @@ impl Raft {
         self.log.memory_bytes()
     }
 
-    /// Returns the lowest index that a responsive follower still needs, so that compaction can retain it. Returns `None` if this server is not the leader or no follower is responsive.
+    /// Returns the lowest index that a responsive follower still needs, so that compaction can
+    /// retain it. Returns `None` if this server is not the leader or no follower is responsive.
     #[must_use]
     pub fn first_needed_index(&self) -> Option<Index> {
         let RaftRole::Leader(leader) = &self.role else { return None };
-        let needed = |progress: &Progress| progress.first_needed_index(&self.log, &self.config.timing, self.now_ms);
+        let needed = |progress: &Progress| {
+            progress.first_needed_index(&self.log, &self.config.timing, self.now_ms)
+        };
         leader.progress.values().filter_map(needed).min()
     }
 

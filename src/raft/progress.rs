@@ -10,19 +10,25 @@
 //!       +--------------------------------------+
 //! ```
 //!
-//! `Probe` sends one append at a time, until the leader has found where the logs match. `Replicate` pipelines appends: it sends more before earlier ones are acknowledged, within a window. Entries that are no longer in memory are first read from the disk.
+//! `Probe` sends one append at a time, until the leader has found where the logs match. `Replicate`
+//! pipelines appends: it sends more before earlier ones are acknowledged, within a window. Entries
+//! that are no longer in memory are first read from the disk.
 //!
-//! The follower learns the commit index from appends, or from a *commit notification* if no append is due. A `Commit` message covers only entries that the follower has acknowledged, because a follower that gets a commit index beyond its log concludes that its disk has lost entries. An append's commit index has no such meaning. So if a follower's disk is slow, the leader sends the commit index early in an empty append, and the follower's clients need not wait for that disk.
+//! The follower learns the commit index from appends, or from a *commit notification* if no append
+//! is due. A `Commit` message covers only entries that the follower has acknowledged, because a
+//! follower that gets a commit index beyond its log concludes that its disk has lost entries. An
+//! append's commit index has no such meaning. So if a follower's disk is slow, the leader sends the
+//! commit index early in an empty append, and the follower's clients need not wait for that disk.
 
 use std::collections::VecDeque;
 
-use super::snapshot_window::OutgoingSnapshot;
 use super::config::Config;
 use super::fetched::{FetchedEntries, take_up_to_bytes};
 use super::latency::AckLatency;
 use super::log::RaftLog;
 use super::message::LogPosition;
-use crate::types::{Entry, Index, SnapshotMeta, AdaptiveTiming};
+use super::snapshot_window::OutgoingSnapshot;
+use crate::types::{AdaptiveTiming, Entry, Index, SnapshotMeta};
 
 /// The leader's view of one follower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -36,18 +42,24 @@ pub(super) struct Progress {
     sent_commit: Index,
     /// The time at which `sent_commit` last rose.
     sent_commit_ms: u64,
-    /// True if the follower has reported that it has no watchers. The leader may then delay entries and commit notifications briefly, to send fewer and larger messages.
+    /// True if the follower has reported that it has no watchers. The leader may then delay entries
+    /// and commit notifications briefly, to send fewer and larger messages.
     pub(super) allows_lazy_commit: bool,
-    /// The highest index whose commit a client of the follower is waiting for. Nothing is delayed until the follower has been sent that commit index.
+    /// The highest index whose commit a client of the follower is waiting for. Nothing is delayed
+    /// until the follower has been sent that commit index.
     pub(super) awaited_index: Index,
-    /// Until this time, entries for the follower are not deferred. It has recently served linearizable reads, and each such read must wait for all committed entries.
+    /// Until this time, entries for the follower are not deferred. It has recently served
+    /// linearizable reads, and each such read must wait for all committed entries.
     pub(super) reads_until_ms: u64,
-    /// The time since which new entries for this follower have been deferred, because the quorum does not need it. `None` if no entries are deferred.
+    /// The time since which new entries for this follower have been deferred, because the quorum
+    /// does not need it. `None` if no entries are deferred.
     deferred_since_ms: Option<u64>,
     pub(super) latency: AckLatency,
     /// The time from sending to acknowledgement of the last acknowledged append.
     last_append_took_ms: u64,
-    /// The time for which data has been in flight to the follower without evidence that any arrived. A reconnect does not reset it. A leader steps down if this grows too long for a majority.
+    /// The time for which data has been in flight to the follower without evidence that any
+    /// arrived. A reconnect does not reset it. A leader steps down if this grows too long for a
+    /// majority.
     pub(super) undelivered_ms: u64,
     /// The time at which a link to or from the follower last broke or was replaced.
     pub(super) link_reset_ms: u64,
@@ -76,7 +88,9 @@ struct AppendPipeline {
     inflight: VecDeque<InflightAppend>,
     /// The total size of the entries in flight.
     bytes: usize,
-    /// The time of the last acknowledgement, of the first append into an empty pipeline, or of the last check for lost appends. If it is a heartbeat interval old, the leader checks whether an append was lost.
+    /// The time of the last acknowledgement, of the first append into an empty pipeline, or of the
+    /// last check for lost appends. If it is a heartbeat interval old, the leader checks whether an
+    /// append was lost.
     last_progress_ms: u64,
 }
 
@@ -88,7 +102,8 @@ struct InflightAppend {
     sent_ms: u64,
 }
 
-/// The longest time for which the leader delays entries or a commit notification for a follower that has no waiting client.
+/// The longest time for which the leader delays entries or a commit notification for a follower
+/// that has no waiting client.
 const MAX_LAZY_DELAY_MS: u64 = 10;
 
 /// The next step in replicating to one follower: a message to send, or a disk read to request.
@@ -142,13 +157,16 @@ impl Progress {
         self.match_index
     }
 
-    /// Returns the match index that the follower is expected to reach soon: the last entry sent to it. Returns `None` if the follower is slow, overdue or not in `Replicate`.
+    /// Returns the match index that the follower is expected to reach soon: the last entry sent to
+    /// it. Returns `None` if the follower is slow, overdue or not in `Replicate`.
     pub(super) fn expected_index(&self, now_ms: u64) -> Option<Index> {
         let ReplicationState::Replicate(pipeline) = &self.state else { return None };
         self.latency.is_timely(pipeline.oldest_ms(), now_ms).then_some(self.next_index.prev())
     }
 
-    /// Defers the follower's new entries so that they go out in one larger append, if no client of the follower needs them. Returns true if they are deferred and the maximum delay has not passed.
+    /// Defers the follower's new entries so that they go out in one larger append, if no client of
+    /// the follower needs them. Returns true if they are deferred and the maximum delay has not
+    /// passed.
     pub(super) fn try_defer_entries(&mut self, log: &RaftLog, now_ms: u64) -> bool {
         let may_defer = self.may_delay_messages()
             && now_ms >= self.reads_until_ms
@@ -159,7 +177,8 @@ impl Progress {
         self.deferred_since_ms.is_some_and(|since_ms| now_ms < since_ms + MAX_LAZY_DELAY_MS)
     }
 
-    /// Returns whether unacknowledged appends or snapshot chunks are in flight on the current connection.
+    /// Returns whether unacknowledged appends or snapshot chunks are in flight on the current
+    /// connection.
     pub(super) fn is_sending(&self) -> bool {
         match &self.state {
             ReplicationState::Probe { .. } => false,
@@ -168,24 +187,30 @@ impl Progress {
         }
     }
 
-    /// Returns whether the oldest append has been unacknowledged for much longer than the previous append took. The limit allows twice that time, because a write may queue behind another on the follower's disk.
+    /// Returns whether the oldest append has been unacknowledged for much longer than the previous
+    /// append took. The limit allows twice that time, because a write may queue behind another on
+    /// the follower's disk.
     pub(super) fn is_overdue(&self, timing: &AdaptiveTiming, now_ms: u64) -> bool {
         let ReplicationState::Replicate(pipeline) = &self.state else { return false };
         let limit_ms = 2 * self.last_append_took_ms + timing.reply_ms();
         pipeline.oldest_ms().is_some_and(|sent_ms| now_ms >= sent_ms + limit_ms)
     }
 
-    /// Returns whether the follower keeps up with the log: it is in `Replicate`, and all committed entries were sent to it or are only being deferred for batching.
+    /// Returns whether the follower keeps up with the log: it is in `Replicate`, and all committed
+    /// entries were sent to it or are only being deferred for batching.
     pub(super) fn is_caught_up(&self, log: &RaftLog) -> bool {
         matches!(self.state, ReplicationState::Replicate(_))
             && (self.is_deferred() || log.commit() < self.next_index)
     }
 
-    /// Returns whether replication to the follower is blocked on the leader's disk, for old entries or for a snapshot.
+    /// Returns whether replication to the follower is blocked on the leader's disk, for old entries
+    /// or for a snapshot.
     pub(super) fn needs_disk(&self, log: &RaftLog) -> bool {
         match &self.state {
             ReplicationState::Probe { .. } => false,
-            ReplicationState::Replicate(pipeline) => pipeline.inflight.is_empty() && log.is_disk_only(self.next_index),
+            ReplicationState::Replicate(pipeline) => {
+                pipeline.inflight.is_empty() && log.is_disk_only(self.next_index)
+            }
             ReplicationState::Snapshot(transfer) => transfer.needs_disk(),
         }
     }
@@ -194,13 +219,17 @@ impl Progress {
         self.deferred_since_ms.is_some()
     }
 
-    /// Returns the time at which deferred entries or a delayed commit notification must be sent, if there are any.
+    /// Returns the time at which deferred entries or a delayed commit notification must be sent, if
+    /// there are any.
     pub(super) fn deadline_ms(&self, log: &RaftLog) -> Option<u64> {
         match self.deferred_since_ms {
             Some(since_ms) => Some(since_ms + MAX_LAZY_DELAY_MS),
-            // The unsent entries wait for an acknowledgement or a disk read, not for a timer. Their append will carry the commit index.
+            // The unsent entries wait for an acknowledgement or a disk read, not for a timer. Their
+            // append will carry the commit index.
             None if self.next_index <= log.last_index() => None,
-            None => self.commit_notification_ms(log).or_else(|| self.early_commit_notification_ms(log)),
+            None => {
+                self.commit_notification_ms(log).or_else(|| self.early_commit_notification_ms(log))
+            }
         }
     }
 
@@ -208,10 +237,17 @@ impl Progress {
         self.contact_ms
     }
 
-    /// Returns the first log entry that the follower still needs, after any snapshot that it is receiving. Returns `None` if the follower has not responded recently.
+    /// Returns the first log entry that the follower still needs, after any snapshot that it is
+    /// receiving. Returns `None` if the follower has not responded recently.
     ///
-    /// A follower that is catching up gets a longer timeout. It is busy, and compacting its entries would waste the transfer so far.
-    pub(super) fn first_needed_index(&self, log: &RaftLog, timing: &AdaptiveTiming, now_ms: u64) -> Option<Index> {
+    /// A follower that is catching up gets a longer timeout. It is busy, and compacting its entries
+    /// would waste the transfer so far.
+    pub(super) fn first_needed_index(
+        &self,
+        log: &RaftLog,
+        timing: &AdaptiveTiming,
+        now_ms: u64,
+    ) -> Option<Index> {
         let (last, is_catching_up) = match &self.state {
             ReplicationState::Snapshot(transfer) => (transfer.meta.index, true),
             ReplicationState::Replicate(_) => (self.match_index, log.is_disk_only(self.next_index)),
@@ -238,13 +274,20 @@ impl Progress {
         self.contact_ms = now_ms;
     }
 
-    /// Records that the follower has answered a heartbeat round. A reply to an older round changes nothing.
+    /// Records that the follower has answered a heartbeat round. A reply to an older round changes
+    /// nothing.
     pub(super) fn record_heartbeat_ack(&mut self, round: u64) {
         self.acked_round = self.acked_round.max(round);
     }
 
-    /// Returns the next message to send or disk read to request, and updates the progress as if it were done. The caller repeats the call until it returns `None`.
-    pub(super) fn next_action(&mut self, log: &RaftLog, config: &Config, now_ms: u64) -> Option<ReplicationAction> {
+    /// Returns the next message to send or disk read to request, and updates the progress as if it
+    /// were done. The caller repeats the call until it returns `None`.
+    pub(super) fn next_action(
+        &mut self,
+        log: &RaftLog,
+        config: &Config,
+        now_ms: u64,
+    ) -> Option<ReplicationAction> {
         self.deferred_since_ms = None;
         match &mut self.state {
             ReplicationState::Snapshot(_) | ReplicationState::Probe { sent_ms: Some(_) } => None,
@@ -252,7 +295,10 @@ impl Progress {
                 Some(self.send_probe(log, Some(config.max_append_bytes), now_ms))
             }
             ReplicationState::Replicate(pipeline) => {
-                debug_assert!(self.next_index > self.match_index, "acknowledged entries are not sent again");
+                debug_assert!(
+                    self.next_index > self.match_index,
+                    "acknowledged entries are not sent again"
+                );
                 if self.next_index > log.last_index() {
                     return self.next_commit_notification(log, now_ms);
                 }
@@ -279,7 +325,9 @@ impl Progress {
         }
     }
 
-    /// Buffers the entries that were read from the disk for this follower, starting at `first`. If the read returned none, starts a snapshot transfer if the snapshot covers `first`, and otherwise goes back to `Probe` to retry later.
+    /// Buffers the entries that were read from the disk for this follower, starting at `first`. If
+    /// the read returned none, starts a snapshot transfer if the snapshot covers `first`, and
+    /// otherwise goes back to `Probe` to retry later.
     pub(super) fn entries_read(
         &mut self,
         first: Index,
@@ -299,13 +347,19 @@ impl Progress {
         None
     }
 
-    /// Returns whether messages to the follower may be delayed: it has no watchers, and none of its clients waits for a commit index that was not sent yet.
+    /// Returns whether messages to the follower may be delayed: it has no watchers, and none of its
+    /// clients waits for a commit index that was not sent yet.
     fn may_delay_messages(&self) -> bool {
         self.allows_lazy_commit && self.awaited_index <= self.sent_commit
     }
 
-    /// Returns the commit notification that is due now, if any. Only called when all entries have been sent to the follower.
-    fn next_commit_notification(&mut self, log: &RaftLog, now_ms: u64) -> Option<ReplicationAction> {
+    /// Returns the commit notification that is due now, if any. Only called when all entries have
+    /// been sent to the follower.
+    fn next_commit_notification(
+        &mut self,
+        log: &RaftLog,
+        now_ms: u64,
+    ) -> Option<ReplicationAction> {
         let is_due = |due_ms: u64| due_ms <= now_ms;
         if self.early_commit_notification_ms(log).is_some_and(is_due) {
             self.record_sent_commit(log.commit(), now_ms);
@@ -318,16 +372,23 @@ impl Progress {
         }
     }
 
-    /// Returns the time at which to notify the follower that entries which it has acknowledged are committed; 0 means at once. Returns `None` if there are no such entries.
+    /// Returns the time at which to notify the follower that entries which it has acknowledged are
+    /// committed; 0 means at once. Returns `None` if there are no such entries.
     fn commit_notification_ms(&self, log: &RaftLog) -> Option<u64> {
         let is_needed = matches!(self.state, ReplicationState::Replicate(_))
             && log.commit().min(self.match_index) > self.sent_commit;
-        is_needed.then_some(if self.may_delay_messages() { self.sent_commit_ms + MAX_LAZY_DELAY_MS } else { 0 })
+        is_needed.then_some(if self.may_delay_messages() {
+            self.sent_commit_ms + MAX_LAZY_DELAY_MS
+        } else {
+            0
+        })
     }
 
-    /// Returns the time at which to notify the follower that entries are committed although it has not acknowledged them yet.
+    /// Returns the time at which to notify the follower that entries are committed although it has
+    /// not acknowledged them yet.
     ///
-    /// This notification is an empty append, which costs a reply. So it is only due once the follower's acknowledgement is later than expected.
+    /// This notification is an empty append, which costs a reply. So it is only due once the
+    /// follower's acknowledgement is later than expected.
     fn early_commit_notification_ms(&self, log: &RaftLog) -> Option<u64> {
         let ReplicationState::Replicate(pipeline) = &self.state else { return None };
         if self.may_delay_messages() || log.commit() <= self.sent_commit.max(self.match_index) {
@@ -336,7 +397,9 @@ impl Progress {
         Some(self.latency.expected_until_ms(pipeline.oldest_ms()?))
     }
 
-    /// Returns an empty append that follows all entries sent so far. It carries the commit index, and the follower rejects it if an earlier append was lost. Returns `None` outside of `Replicate`.
+    /// Returns an empty append that follows all entries sent so far. It carries the commit index,
+    /// and the follower rejects it if an earlier append was lost. Returns `None` outside of
+    /// `Replicate`.
     pub(super) fn empty_append(&self, log: &RaftLog) -> Option<ReplicationAction> {
         let ReplicationState::Replicate(_) = self.state else { return None };
         let prev = log.position(self.next_index.prev())?;
@@ -379,7 +442,8 @@ impl Progress {
             return;
         }
 
-        // If the hint is before the leader's first entry, the next probe will find its entry compacted and start a snapshot transfer.
+        // If the hint is before the leader's first entry, the next probe will find its entry
+        // compacted and start a snapshot transfer.
         let last_possible_match = if hint.index < log.first_index().prev() {
             hint.index
         } else {
@@ -388,7 +452,8 @@ impl Progress {
         self.become_probe(last_possible_match.next().min(prev_index), None);
     }
 
-    /// Handles a heartbeat reply, which shows that the follower is reachable. Retries a probe, append or snapshot chunk whose response is overdue.
+    /// Handles a heartbeat reply, which shows that the follower is reachable. Retries a probe,
+    /// append or snapshot chunk whose response is overdue.
     pub(super) fn on_heartbeat_reply(
         &mut self,
         heartbeat: u64,
@@ -401,7 +466,8 @@ impl Progress {
         match &mut self.state {
             ReplicationState::Probe { sent_ms } => {
                 sent_ms.take_if(|sent_ms| has_elapsed(*sent_ms, config.timing.heartbeat_ms()))?;
-                // Retry without entries: the first probe may not be lost, but still be crossing a slow link or waiting for a slow or full disk.
+                // Retry without entries: the first probe may not be lost, but still be crossing a
+                // slow link or waiting for a slow or full disk.
                 Some(self.send_probe(log, None, now_ms))
             }
             ReplicationState::Replicate(pipeline) => {
@@ -424,7 +490,9 @@ impl Progress {
     pub(super) fn on_link_broken(&mut self, log: &RaftLog, now_ms: u64) {
         self.allows_lazy_commit = false;
         match &mut self.state {
-            // The match index is before the leader's log, as it is when a new leader has no acknowledgement yet. Probing from there would start a needless snapshot transfer, so retry the current probe.
+            // The match index is before the leader's log, as it is when a new leader has no
+            // acknowledgement yet. Probing from there would start a needless snapshot transfer, so
+            // retry the current probe.
             ReplicationState::Probe { sent_ms } if log.position(self.match_index).is_none() => {
                 *sent_ms = Some(now_ms);
             }
@@ -435,13 +503,19 @@ impl Progress {
         }
     }
 
-    /// Returns the snapshot transfer to this follower, if that transfer is waiting for the chunk at `offset` of this snapshot.
-    pub(super) fn transfer_awaiting_read(&mut self, meta: &SnapshotMeta, offset: u64) -> Option<&mut OutgoingSnapshot> {
+    /// Returns the snapshot transfer to this follower, if that transfer is waiting for the chunk at
+    /// `offset` of this snapshot.
+    pub(super) fn transfer_awaiting_read(
+        &mut self,
+        meta: &SnapshotMeta,
+        offset: u64,
+    ) -> Option<&mut OutgoingSnapshot> {
         let ReplicationState::Snapshot(transfer) = &mut self.state else { return None };
         transfer.awaits_read(meta, offset).then_some(transfer)
     }
 
-    /// Handles the deletion of the snapshot file that was being sent. Starts to send a newer snapshot if there is one, and otherwise goes back to `Probe`.
+    /// Handles the deletion of the snapshot file that was being sent. Starts to send a newer
+    /// snapshot if there is one, and otherwise goes back to `Probe`.
     pub(super) fn on_snapshot_deleted(
         &mut self,
         meta: &SnapshotMeta,
@@ -470,21 +544,30 @@ impl Progress {
         transfer.next_read()
     }
 
-    /// Enters `Probe` at `next_index`. With `sent_ms`, acts as if a probe had been sent at that time, so the next probe waits for a later heartbeat reply.
+    /// Enters `Probe` at `next_index`. With `sent_ms`, acts as if a probe had been sent at that
+    /// time, so the next probe waits for a later heartbeat reply.
     fn become_probe(&mut self, next_index: Index, sent_ms: Option<u64>) {
         self.next_index = next_index.max(self.match_index.next());
         self.sent_commit = Index(0);
         self.state = ReplicationState::Probe { sent_ms };
     }
 
-    /// Returns a probe, and records it as sent. The probe has at least one entry and up to `max_bytes` of entries. It is empty if `max_bytes` is `None` or the entries are only on disk. Starts a snapshot transfer instead if the next entry was compacted.
-    fn send_probe(&mut self, log: &RaftLog, max_bytes: Option<usize>, now_ms: u64) -> ReplicationAction {
+    /// Returns a probe, and records it as sent. The probe has at least one entry and up to
+    /// `max_bytes` of entries. It is empty if `max_bytes` is `None` or the entries are only on
+    /// disk. Starts a snapshot transfer instead if the next entry was compacted.
+    fn send_probe(
+        &mut self,
+        log: &RaftLog,
+        max_bytes: Option<usize>,
+        now_ms: u64,
+    ) -> ReplicationAction {
         let Some(prev) = log.position(self.next_index.prev()) else {
             return self.become_snapshot(log);
         };
         self.state = ReplicationState::Probe { sent_ms: Some(now_ms) };
         let max_bytes = max_bytes.filter(|_| !log.is_disk_only(self.next_index));
-        let entries = max_bytes.map(|max_bytes| take_up_to_bytes(log.entries_from(self.next_index), max_bytes));
+        let entries = max_bytes
+            .map(|max_bytes| take_up_to_bytes(log.entries_from(self.next_index), max_bytes));
         ReplicationAction::Entries { prev, entries: entries.unwrap_or_default() }
     }
 
@@ -509,7 +592,8 @@ impl Progress {
 }
 
 impl AppendPipeline {
-    /// Returns the prefix of `entries` that fits into the next append. Returns `None` if there are no entries or the in-flight window is full.
+    /// Returns the prefix of `entries` that fits into the next append. Returns `None` if there are
+    /// no entries or the in-flight window is full.
     fn next_batch<'a>(
         &self,
         entries: impl Iterator<Item = &'a Entry>,
@@ -541,7 +625,8 @@ impl AppendPipeline {
         self.inflight.front().map(|oldest| oldest.sent_ms)
     }
 
-    /// Removes the appends that an acknowledgement of `index` covers. Returns the latency of the oldest of them, or `None` if there is none.
+    /// Removes the appends that an acknowledgement of `index` covers. Returns the latency of the
+    /// oldest of them, or `None` if there is none.
     fn on_acked(&mut self, index: Index, now_ms: u64) -> Option<u64> {
         let mut took_ms = None;
         while let Some(append) = self.inflight.pop_front_if(|append| append.last <= index) {
@@ -549,7 +634,10 @@ impl AppendPipeline {
             self.last_progress_ms = now_ms;
             took_ms.get_or_insert(now_ms - append.sent_ms);
         }
-        debug_assert!(!self.inflight.is_empty() || self.bytes == 0, "an empty pipeline has no bytes");
+        debug_assert!(
+            !self.inflight.is_empty() || self.bytes == 0,
+            "an empty pipeline has no bytes"
+        );
         took_ms
     }
 }

@@ -1,9 +1,10 @@
-//! Computes what a majority of the voters has reached, in simple and joint configurations (§5.2, §6).
+//! Computes what a majority of the voters has reached, in simple and joint configurations (§5.2,
+//! §6).
 //!
-//! [`majority_value`] returns the greatest value that a majority has reached. For match indexes this is the
-//! commit index, for answered heartbeats the latest confirmed read round, and for contact times the
-//! last contact with a majority. A joint configuration needs a majority of both voter sets, so the
-//! result is the smaller of the two.
+//! [`majority_value`] returns the greatest value that a majority has reached. For match indexes
+//! this is the commit index, for answered heartbeats the latest confirmed read round, and for
+//! contact times the last contact with a majority. A joint configuration needs a majority of both
+//! voter sets, so the result is the smaller of the two.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use smallvec::SmallVec;
 
 use crate::types::{Configuration, NodeId};
 
-/// The result of an election, or the vote of one voter. The variants are ordered so that the greatest value that a majority has reached is the result of the election.
+/// The result of an election, or the vote of one voter. The variants are ordered so that the
+/// greatest value that a majority has reached is the result of the election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum VoteResult {
     /// A majority is no longer possible in one of the voter sets.
@@ -30,11 +32,13 @@ pub(super) fn majority_value<T: Ord + Copy>(
 ) -> Option<T> {
     let incoming = majority_value_of(&configuration.voters, &value_of)?;
     Some(
-        majority_value_of(&configuration.outgoing, &value_of).map_or(incoming, |other| other.min(incoming)),
+        majority_value_of(&configuration.outgoing, &value_of)
+            .map_or(incoming, |other| other.min(incoming)),
     )
 }
 
-/// Returns the result of an election with these granted and rejected votes. Votes of non-voters do not count.
+/// Returns the result of an election with these granted and rejected votes. Votes of non-voters do
+/// not count.
 pub(super) fn vote_result(
     configuration: &Configuration,
     granted: &BTreeSet<NodeId>,
@@ -58,7 +62,8 @@ fn majority_value_of<T: Ord + Copy>(
 ) -> Option<T> {
     let mut values: SmallVec<T, 8> = voters.iter().map(|&voter| value_of(voter)).collect();
     values.sort_unstable_by(|a, b| b.cmp(a));
-    // In descending order, the first n / 2 + 1 voters are a majority, and all have at least the value at index n / 2.
+    // In descending order, the first n / 2 + 1 voters are a majority, and all have at least the
+    // value at index n / 2.
     values.get(values.len() / 2).copied()
 }
 

@@ -1,8 +1,13 @@
-//! Ranks the voters by their suitability as leader. The ranking chooses the target of a leadership transfer and breaks ties in elections. Safety does not depend on it.
+//! Ranks the voters by their suitability as leader. The ranking chooses the target of a leadership
+//! transfer and breaks ties in elections. Safety does not depend on it.
 //!
-//! A transfer prefers a voter that is not stopping, has disk space, and has caught up. After a failed transfer, the next one prefers another voter. Among the remaining voters, a fast disk wins, then the higher `leader-priority`, and then the shorter `election-timeout`.
+//! A transfer prefers a voter that is not stopping, has disk space, and has caught up. After a
+//! failed transfer, the next one prefers another voter. Among the remaining voters, a fast disk
+//! wins, then the higher `leader-priority`, and then the shorter `election-timeout`.
 //!
-//! In an election after a leader's crash, only those two settings count, and only between candidates with equal logs. A preferred voter that campaigns gets two more heartbeat intervals to win (see `election`). No election waits for a preferred voter that is down.
+//! In an election after a leader's crash, only those two settings count, and only between
+//! candidates with equal logs. A preferred voter that campaigns gets two more heartbeat intervals
+//! to win (see `election`). No election waits for a preferred voter that is down.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -11,7 +16,8 @@ use super::progress::Progress;
 use super::{Raft, RaftRole};
 use crate::types::NodeId;
 
-/// A voter counts as caught up for a leadership transfer only if it has responded within this many heartbeat intervals.
+/// A voter counts as caught up for a leadership transfer only if it has responded within this many
+/// heartbeat intervals.
 const RECENT_HEARTBEATS: u64 = 3;
 
 /// The health and the settings by which a voter is chosen as leader.
@@ -21,12 +27,14 @@ pub struct LeaderRank {
     pub health: LeaderHealth,
     /// The voter's `leader-priority` setting. A higher priority is preferred.
     pub priority: u64,
-    /// The voter's configured election timeout. A shorter one is preferred. If it is `None`, ties in elections with this voter are broken by node id alone.
+    /// The voter's configured election timeout. A shorter one is preferred. If it is `None`, ties
+    /// in elections with this voter are broken by node id alone.
     pub election_ms: Option<u64>,
 }
 
 impl LeaderRank {
-    /// Returns a sort key of the priority and then the election timeout. The voter with the greater key is preferred.
+    /// Returns a sort key of the priority and then the election timeout. The voter with the greater
+    /// key is preferred.
     fn preference(self) -> (u64, Option<Reverse<u64>>) {
         (self.priority, self.election_ms.map(Reverse))
     }
@@ -60,9 +68,13 @@ impl Raft {
         self.ranks.get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns the best target for a leadership transfer, among the other voters that are in contact and satisfy `is_eligible`.
+    /// Returns the best target for a leadership transfer, among the other voters that are in
+    /// contact and satisfy `is_eligible`.
     ///
-    /// The criteria are, in order: the voter is able to lead, if only with a slow disk; it has caught up; it has not recently failed a transfer; and then its disk speed, priority and election timeout. Catching up ranks above disk speed because writes are blocked until the target has the whole log.
+    /// The criteria are, in order: the voter is able to lead, if only with a slow disk; it has
+    /// caught up; it has not recently failed a transfer; and then its disk speed, priority and
+    /// election timeout. Catching up ranks above disk speed because writes are blocked until the
+    /// target has the whole log.
     #[must_use]
     pub fn best_successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let RaftRole::Leader(leader) = &self.role else { return None };
@@ -89,7 +101,9 @@ impl Raft {
         best.map(|(peer, _)| *peer)
     }
 
-    /// Compares this server's leader priority and election timeout with those of another candidate. `Greater` means that this server is preferred. Health is ignored, because both servers must reach the same result and their views of each other's health may differ.
+    /// Compares this server's leader priority and election timeout with those of another candidate.
+    /// `Greater` means that this server is preferred. Health is ignored, because both servers must
+    /// reach the same result and their views of each other's health may differ.
     pub(super) fn preference_over(&self, competitor: NodeId) -> Ordering {
         let [own, other] = [self.config.id, competitor].map(|id| {
             let rank = self.rank_of(id);

@@ -11,11 +11,18 @@
 //!                   each heartbeat)             later one
 //! ```
 //!
-//! Every heartbeat has a round number: that of the latest read round or a higher one. Numbers rise within a term and replies of other terms are dropped, so a reply never confirms a round that began after it was sent. A follower forwards its reads to the leader in batches. Its batch numbers begin at a random value after each restart, so a late reply to an earlier process confirms nothing.
+//! Every heartbeat has a round number: that of the latest read round or a higher one. Numbers rise
+//! within a term and replies of other terms are dropped, so a reply never confirms a round that
+//! began after it was sent. A follower forwards its reads to the leader in batches. Its batch
+//! numbers begin at a random value after each restart, so a late reply to an earlier process
+//! confirms nothing.
 //!
 //! Two optimizations save messages:
-//! - A round is sent only to the majority that answered the previous round first. If one of those followers fails, the next periodic heartbeat, which goes to all followers, confirms the round.
-//! - A follower sends its `ReadIndex` request after its reads began, so the request proves that it was still in the leader's term then, as a heartbeat reply would. If that follower and the leader are a majority, the leader responds without a round.
+//! - A round is sent only to the majority that answered the previous round first. If one of those
+//!   followers fails, the next periodic heartbeat, which goes to all followers, confirms the round.
+//! - A follower sends its `ReadIndex` request after its reads began, so the request proves that it
+//!   was still in the leader's term then, as a heartbeat reply would. If that follower and the
+//!   leader are a majority, the leader responds without a round.
 
 use std::collections::VecDeque;
 
@@ -31,7 +38,8 @@ use super::spacing::BatchSpacing;
 use super::{Raft, RaftRole};
 use crate::types::{Index, NodeId};
 
-/// The number of read rounds that may be in flight without pacing. Beyond it, new reads wait about a millisecond, so that more of them share a round.
+/// The number of read rounds that may be in flight without pacing. Beyond it, new reads wait about
+/// a millisecond, so that more of them share a round.
 const MAX_UNPACED_ROUNDS: usize = 2;
 
 /// The reason why a ReadIndex request was rejected.
@@ -48,11 +56,13 @@ pub enum ReadIndexError {
 /// The leader's unconfirmed reads.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadRounds {
-    /// The round number of the latest heartbeat. It rises with each read round and each heartbeat interval.
+    /// The round number of the latest heartbeat. It rises with each read round and each heartbeat
+    /// interval.
     latest_round: u64,
     /// The highest round number that a majority has answered.
     confirmed: u64,
-    /// The followers whose replies confirmed the latest confirmed round. The next round is sent only to them.
+    /// The followers whose replies confirmed the latest confirmed round. The next round is sent
+    /// only to them.
     fastest_peers: Vec<NodeId>,
     /// Rounds that are not confirmed by a majority yet, oldest first.
     in_flight: VecDeque<ReadRound>,
@@ -99,7 +109,9 @@ struct ForwardedReadBatch {
 }
 
 impl Raft {
-    /// Requests the read index: the index that must be applied before a linearizable read may be served. A later [`Ready`](super::Ready) returns the result once, with the same `context`. The context must be unique among the pending requests.
+    /// Requests the read index: the index that must be applied before a linearizable read may be
+    /// served. A later [`Ready`](super::Ready) returns the result once, with the same `context`.
+    /// The context must be unique among the pending requests.
     ///
     /// # Errors
     /// When no leader is known or too many reads are pending; see [`ReadIndexError`].
@@ -108,16 +120,20 @@ impl Raft {
         match &mut self.role {
             RaftRole::Leader(leader) => leader.reads.add(ReadOrigin::Local { context }),
             RaftRole::Follower if self.leader.is_some() => self.forwarded_reads.add(context),
-            RaftRole::Follower | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => Err(ReadIndexError::NoLeader),
+            RaftRole::Follower | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
+                Err(ReadIndexError::NoLeader)
+            }
         }
     }
 
-    /// Starts a heartbeat round for the waiting reads. Does nothing if pacing delays the round, or if the leader has not yet committed an entry of its own term.
+    /// Starts a heartbeat round for the waiting reads. Does nothing if pacing delays the round, or
+    /// if the leader has not yet committed an entry of its own term.
     pub(super) fn start_read_round(&mut self) {
         let Some(index) = self.readable_commit() else { return };
         let RaftRole::Leader(leader) = &mut self.role else { return };
         if leader.reads.start(index, self.now_ms) {
-            // Send the round only to the followers that answered first last time, if they still form a majority with the leader.
+            // Send the round only to the followers that answered first last time, if they still
+            // form a majority with the leader.
             let fastest_peers = SmallVec::<NodeId, 8>::from(&leader.reads.fastest_peers[..]);
             let is_quorum = self.is_majority_with(&fastest_peers);
             self.send_heartbeats(|peer| !is_quorum || fastest_peers.contains(&peer));
@@ -141,7 +157,8 @@ impl Raft {
         let has_advanced = leader.reads.confirmed < confirmed;
         leader.reads.confirmed = confirmed;
         if has_advanced {
-            let answered = leader.progress.iter().filter(|(_, progress)| progress.acked_round() >= confirmed);
+            let answered =
+                leader.progress.iter().filter(|(_, progress)| progress.acked_round() >= confirmed);
             leader.reads.fastest_peers.clear();
             leader.reads.fastest_peers.extend(answered.map(|(peer, _)| peer));
         }
@@ -157,13 +174,15 @@ impl Raft {
         }
 
         let origin = ReadOrigin::Follower { id: from, batch };
-        // The request itself shows that its sender still follows this leader. If the two are a majority, no heartbeat round is needed.
+        // The request itself shows that its sender still follows this leader. If the two are a
+        // majority, no heartbeat round is needed.
         if let Some(index) = self.readable_commit()
             && self.is_majority_with(&[from])
         {
             self.confirm_read(origin, index);
         } else if let RaftRole::Leader(leader) = &mut self.role {
-            // If too many reads are pending, the leader drops the request, and the follower's batch times out.
+            // If too many reads are pending, the leader drops the request, and the follower's batch
+            // times out.
             let _ = leader.reads.add(origin);
         }
     }
@@ -174,7 +193,8 @@ impl Raft {
                 self.outbox.read_states.push(ReadState { context, result: Ok(index) });
             }
             ReadOrigin::Follower { id, batch } => {
-                // The follower must apply `index` before it can serve the reads, and more reads are likely to follow. So stop delaying its commit notifications and entries.
+                // The follower must apply `index` before it can serve the reads, and more reads are
+                // likely to follow. So stop delaying its commit notifications and entries.
                 self.await_commit(id, index);
                 let until_ms = self.now_ms + self.config.timing.heartbeat_ms();
                 if let Some(progress) = self.progress_of(id) {
@@ -185,7 +205,9 @@ impl Raft {
         }
     }
 
-    /// Returns the commit index if this server is the leader and has committed an entry of its own term. Before that, its commit index may be behind writes that the previous leader acknowledged, and a read at that index would be stale.
+    /// Returns the commit index if this server is the leader and has committed an entry of its own
+    /// term. Before that, its commit index may be behind writes that the previous leader
+    /// acknowledged, and a read at that index would be stale.
     fn readable_commit(&self) -> Option<Index> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         let commit = self.log.commit();
@@ -235,7 +257,8 @@ impl ReadRounds {
         self.latest_round
     }
 
-    /// Returns the time after `now_ms` at which a round that pacing has delayed may start, or `u64::MAX` if there is none.
+    /// Returns the time after `now_ms` at which a round that pacing has delayed may start, or
+    /// `u64::MAX` if there is none.
     pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.spacing.deadline_ms(now_ms)
     }
@@ -250,7 +273,8 @@ impl ReadRounds {
         self.latest_round += 1;
     }
 
-    /// Fails all pending local reads when the leader steps down. Forwarded reads are dropped: their followers detect the loss of the leader or time out.
+    /// Fails all pending local reads when the leader steps down. Forwarded reads are dropped: their
+    /// followers detect the loss of the leader or time out.
     pub(super) fn fail_all(&mut self, lost: &mut Vec<ReadState>) {
         let in_flight = self.in_flight.drain(..).flat_map(|round| round.origins);
         for origin in in_flight.chain(self.waiting.drain(..)) {
@@ -341,10 +365,12 @@ impl ForwardedReads {
         Some(number)
     }
 
-    /// Removes the batch with this number, and returns the contexts of its reads. Returns none if the batch is unknown.
+    /// Removes the batch with this number, and returns the contexts of its reads. Returns none if
+    /// the batch is unknown.
     fn take_batch(&mut self, number: u64) -> Vec<u64> {
         let position = self.sent.iter().position(|batch| batch.number == number);
-        let contexts = position.and_then(|position| self.sent.remove(position)).map(|batch| batch.contexts);
+        let contexts =
+            position.and_then(|position| self.sent.remove(position)).map(|batch| batch.contexts);
         let contexts = contexts.unwrap_or_default();
         self.count -= contexts.len();
         debug_assert!(

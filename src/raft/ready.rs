@@ -1,11 +1,14 @@
 //! Defines [`Ready`], the output of the Raft state machine, as in etcd/raft.
 //!
-//! The driver (the calling code) handles each Ready in the steps below. It may take further Readys before the disk has finished.
+//! The driver (the calling code) handles each Ready in the steps below. It may take further Readys
+//! before the disk has finished.
 //!
 //! 1. sends `send_now` at once,
 //! 2. makes `hard_state`, `entries` and `snapshot_writes` durable, Ready by Ready in order,
 //! 3. then sends `send_after_persist` and calls [`Raft::persisted`](super::Raft::persisted),
-//! 4. applies `committed`, serves `read_states` once their index is applied, answers each of `log_reads` with [`Raft::entries_read`](super::Raft::entries_read), and answers each of `snapshot_reads` with [`Raft::snapshot_chunk`](super::Raft::snapshot_chunk).
+//! 4. applies `committed`, serves `read_states` once their index is applied, answers each of
+//!    `log_reads` with [`Raft::entries_read`](super::Raft::entries_read), and answers each of
+//!    `snapshot_reads` with [`Raft::snapshot_chunk`](super::Raft::snapshot_chunk).
 //!
 //! If [`must_sync`](Ready::must_sync) is false, the Ready has nothing to write. Its
 //! `send_after_persist` still waits for the Readys before it.
@@ -37,7 +40,9 @@ pub struct Ready {
     pub send_now: Vec<(NodeId, RaftMessage)>,
     /// Messages to send once this and every earlier Ready is durable.
     pub send_after_persist: Vec<(NodeId, RaftMessage)>,
-    /// Committed entries of all kinds to apply, within the [`ApplyLimit`]. Each Ready continues where the previous one ended, so each index occurs once. After a snapshot is installed, the entries continue after its index.
+    /// Committed entries of all kinds to apply, within the [`ApplyLimit`]. Each Ready continues
+    /// where the previous one ended, so each index occurs once. After a snapshot is installed, the
+    /// entries continue after its index.
     pub committed: Vec<Entry>,
     /// Reads that were confirmed or lost.
     pub read_states: Vec<ReadState>,
@@ -45,7 +50,8 @@ pub struct Ready {
     pub log_reads: Vec<LogRead>,
     /// Snapshot chunks to read for followers.
     pub snapshot_reads: Vec<SnapshotRead>,
-    /// Set when this leader steps down because it lacks a majority, working links or a working disk.
+    /// Set when this leader steps down because it lacks a majority, working links or a working
+    /// disk.
     pub step_down: Option<StepDownReason>,
 }
 
@@ -56,9 +62,12 @@ pub enum ApplyLimit {
     Nothing,
     /// Only entries that are durable on this server.
     Durable,
-    /// Also entries that an earlier Ready has submitted to the disk but that are not durable yet, stopping before a configuration change or a format upgrade.
+    /// Also entries that an earlier Ready has submitted to the disk but that are not durable yet,
+    /// stopping before a configuration change or a format upgrade.
     ///
-    /// A crash can lose this server's copy of such entries after clients have seen them. So after a restart the driver must serve no state until a ReadIndex is confirmed, and it must never finish a snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
+    /// A crash can lose this server's copy of such entries after clients have seen them. So after a
+    /// restart the driver must serve no state until a ReadIndex is confirmed, and it must never
+    /// finish a snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
     Committed,
 }
 

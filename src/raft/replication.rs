@@ -4,9 +4,13 @@
 //! durable (thesis §10.2.1). Appends are created when a [`Ready`] is taken, so they combine all
 //! proposals, acknowledgements and commits since the previous one.
 //!
-//! Each append costs a follower a wake-up and a disk write, whatever its size. So the leader sends new entries at once only to the followers whose clients need them, and to as many others as a majority requires. It rotates that duty among the fastest followers, and defers the entries for the rest by up to 10 ms, to send them in one larger append.
+//! Each append costs a follower a wake-up and a disk write, whatever its size. So the leader sends
+//! new entries at once only to the followers whose clients need them, and to as many others as a
+//! majority requires. It rotates that duty among the fastest followers, and defers the entries for
+//! the rest by up to 10 ms, to send them in one larger append.
 //!
-//! If no majority stores entries within 3 ms, nothing is deferred. With disks that slow, sending to every follower lets a commit proceed when one disk stalls.
+//! If no majority stores entries within 3 ms, nothing is deferred. With disks that slow, sending to
+//! every follower lets a commit proceed when one disk stalls.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +18,19 @@ use thiserror::Error;
 
 use super::config::MAX_PENDING_ENTRY_BYTES;
 use super::log::RaftLog;
-use super::message::{RaftMessage, LogPosition};
-use super::progress::{ReplicationAction, Progress};
+use super::message::{LogPosition, RaftMessage};
+use super::progress::{Progress, ReplicationAction};
 use super::quorum;
 use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, RaftRole};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
-/// The leader rotates immediate appends among its fastest followers. A follower takes part if its average append latency is at most 5/4 of the fastest follower's plus this margin, in µs.
+/// The leader rotates immediate appends among its fastest followers. A follower takes part if its
+/// average append latency is at most 5/4 of the fastest follower's plus this margin, in µs.
 const ROTATION_SLACK_US: u64 = 300;
 
-/// The reason why a proposal was rejected. It was not appended to the log and will never be applied.
+/// The reason why a proposal was rejected. It was not appended to the log and will never be
+/// applied.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
     /// This server is not the leader.
@@ -84,7 +90,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether this server is the leader and `peer` keeps up with the log, rather than catching up on committed entries.
+    /// Returns whether this server is the leader and `peer` keeps up with the log, rather than
+    /// catching up on committed entries.
     #[must_use]
     pub fn is_caught_up(&self, peer: NodeId) -> bool {
         let RaftRole::Leader(leader) = &self.role else { return false };
@@ -100,7 +107,8 @@ impl Raft {
         self.log.append(entry);
     }
 
-    /// Sends new entries and commit notifications to the followers. Entries for voters whose clients do not need them are deferred, unless those voters are required for a majority.
+    /// Sends new entries and commit notifications to the followers. Entries for voters whose
+    /// clients do not need them are deferred, unless those voters are required for a majority.
     pub(super) fn replicate(&mut self) {
         self.replicate_to(|peer, progress, log, now_ms| {
             !log.configuration().is_voter(peer) || !progress.try_defer_entries(log, now_ms)
@@ -120,14 +128,17 @@ impl Raft {
         let RaftRole::Leader(leader) = &mut self.role else { return };
         for (&peer, progress) in &mut leader.progress {
             if is_chosen(peer, progress, &self.log, self.now_ms) {
-                while let Some(action) = progress.next_action(&self.log, &self.config, self.now_ms) {
+                while let Some(action) = progress.next_action(&self.log, &self.config, self.now_ms)
+                {
                     push_action(&mut self.outbox, peer, term, self.log.commit(), action);
                 }
             }
         }
     }
 
-    /// Returns a follower whose deferred entries must be sent now, so that a majority stores the whole log soon. Returns `None` if no entries are deferred, or if the appends already sent are expected to achieve that.
+    /// Returns a follower whose deferred entries must be sent now, so that a majority stores the
+    /// whole log soon. Returns `None` if no entries are deferred, or if the appends already sent
+    /// are expected to achieve that.
     fn follower_needed_for_quorum(&self) -> Option<NodeId> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         let deferred = leader.progress.iter().filter(|(_, progress)| progress.is_deferred());
@@ -138,11 +149,13 @@ impl Raft {
         let timely = followers.filter(|progress| progress.expected_index(self.now_ms).is_some());
         let fastest_us = timely.map(|progress| progress.latency.average_us()).min().unwrap_or(0);
         let expected = |progress: &Progress| {
-            let is_in_rotation = progress.latency.average_us() <= fastest_us * 5 / 4 + ROTATION_SLACK_US;
+            let is_in_rotation =
+                progress.latency.average_us() <= fastest_us * 5 / 4 + ROTATION_SLACK_US;
             if is_in_rotation { progress.expected_index(self.now_ms) } else { None }
         };
 
-        // Predict the index that each voter will soon have stored. The voter without a `Progress` is this leader.
+        // Predict the index that each voter will soon have stored. The voter without a `Progress`
+        // is this leader.
         let last = self.log.last_index();
         let stored = |voter| match leader.progress.get(&voter) {
             Some(progress) => expected(progress).unwrap_or(progress.match_index()),
@@ -153,7 +166,8 @@ impl Raft {
             return None;
         }
 
-        // Choose the fast follower that has been sent the least, which rotates the immediate appends among the fast followers.
+        // Choose the fast follower that has been sent the least, which rotates the immediate
+        // appends among the fast followers.
         let needed = deferred.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
         needed.map(|(peer, _)| *peer)
     }
@@ -165,14 +179,17 @@ impl Raft {
         }
     }
 
-    /// Records whether the leader may briefly delay entries and commit notifications for `peer`, to combine them into fewer messages. This is only a hint. It is reset when the term ends or the link breaks.
+    /// Records whether the leader may briefly delay entries and commit notifications for `peer`, to
+    /// combine them into fewer messages. This is only a hint. It is reset when the term ends or the
+    /// link breaks.
     pub fn set_lazy_commit(&mut self, peer: NodeId, allows_lazy_commit: bool) {
         if let Some(progress) = self.progress_of(peer) {
             progress.allows_lazy_commit = allows_lazy_commit;
         }
     }
 
-    /// Records that a client of the follower `peer` is waiting for the commit of `index`, so the leader must not delay messages to that follower.
+    /// Records that a client of the follower `peer` is waiting for the commit of `index`, so the
+    /// leader must not delay messages to that follower.
     pub fn await_commit(&mut self, peer: NodeId, index: Index) {
         if let Some(progress) = self.progress_of(peer) {
             progress.awaited_index = progress.awaited_index.max(index);
@@ -190,7 +207,8 @@ impl Raft {
         let RaftRole::Leader(leader) = &self.role else { return };
         let round = leader.reads.round();
         for (&peer, progress) in leader.progress.iter().filter(|(peer, _)| is_chosen(**peer)) {
-            // The follower's log may conflict with the leader's beyond its match index, so it must not commit further than that.
+            // The follower's log may conflict with the leader's beyond its match index, so it must
+            // not commit further than that.
             let commit = self.log.commit().min(progress.match_index());
             self.outbox.send(peer, RaftMessage::Heartbeat { term, commit, round });
         }
@@ -236,30 +254,39 @@ impl Raft {
         let RaftRole::Leader(leader) = &mut self.role else { return };
         let id = self.config.id;
         let durable = self.durability.index();
-        let stored = |voter| if voter == id { durable } else { match_index_of(&leader.progress, voter) };
-        let Some(majority_index) = quorum::majority_value(self.log.configuration(), stored) else { return };
+        let stored =
+            |voter| if voter == id { durable } else { match_index_of(&leader.progress, voter) };
+        let Some(majority_index) = quorum::majority_value(self.log.configuration(), stored) else {
+            return;
+        };
         if majority_index <= self.log.commit() || majority_index < leader.term_start {
             return;
         }
 
         self.log.commit_to(majority_index);
 
-        // Record how long the majority took, to detect when this leader's disk is much slower than theirs.
+        // Record how long the majority took, to detect when this leader's disk is much slower than
+        // theirs.
         let acked_voters = leader.progress.iter().filter(|(peer, progress)| {
             progress.match_index() >= majority_index && self.log.configuration().is_voter(**peer)
         });
-        let link_reset_ms = acked_voters.map(|(_, progress)| progress.link_reset_ms).max().unwrap_or(0);
+        let link_reset_ms =
+            acked_voters.map(|(_, progress)| progress.link_reset_ms).max().unwrap_or(0);
         self.durability.on_commit(majority_index, link_reset_ms, self.now_ms);
 
         self.release_pending_bytes();
         self.advance_membership();
     }
 
-    /// Subtracts the entries that are now both committed and durable from the pending bytes that limit proposals.
+    /// Subtracts the entries that are now both committed and durable from the pending bytes that
+    /// limit proposals.
     pub(super) fn release_pending_bytes(&mut self) {
         let RaftRole::Leader(leader) = &mut self.role else { return };
         let durable_commit = self.log.commit().min(self.durability.index());
-        debug_assert!(durable_commit >= leader.durable_commit, "a leader's commit and durable indexes never fall");
+        debug_assert!(
+            durable_commit >= leader.durable_commit,
+            "a leader's commit and durable indexes never fall"
+        );
         leader.pending_entry_bytes -= self.log.bytes_between(leader.durable_commit, durable_commit);
         leader.durable_commit = durable_commit;
     }
@@ -269,7 +296,13 @@ fn match_index_of(progress: &BTreeMap<NodeId, Progress>, voter: NodeId) -> Index
     progress.get(&voter).map_or(Index(0), Progress::match_index)
 }
 
-fn push_action(outbox: &mut Ready, to: NodeId, term: Term, commit: Index, action: ReplicationAction) {
+fn push_action(
+    outbox: &mut Ready,
+    to: NodeId,
+    term: Term,
+    commit: Index,
+    action: ReplicationAction,
+) {
     match action {
         ReplicationAction::Entries { prev, entries } => {
             outbox.send(to, RaftMessage::Append { term, prev, commit, entries });

@@ -10,12 +10,14 @@
 //!                          replicates from here <------- Appended     <-- snapshot_installed
 //! ```
 //!
-//! The leader keeps a window of chunks in flight (see `snapshot_window`). Each ack names the next offset that the follower needs. So a transfer resumes after a lost message or a broken link, and starts over after a restart of the follower.
+//! The leader keeps a window of chunks in flight (see `snapshot_window`). Each ack names the next
+//! offset that the follower needs. So a transfer resumes after a lost message or a broken link, and
+//! starts over after a restart of the follower.
 
 use bytes::Bytes;
 
 use super::config::MAX_SNAPSHOT_CHUNK_BYTES;
-use super::message::{RaftMessage, LogPosition};
+use super::message::{LogPosition, RaftMessage};
 use super::ready::SnapshotWrite;
 use super::{Raft, RaftRole};
 use crate::types::{Index, NodeId, SnapshotMeta};
@@ -23,7 +25,8 @@ use crate::types::{Index, NodeId, SnapshotMeta};
 /// A snapshot being received.
 #[derive(Clone, Debug)]
 pub(super) struct IncomingSnapshot {
-    /// The leader that sends the snapshot. Chunks from different senders must not be combined, because their files for the same snapshot may differ.
+    /// The leader that sends the snapshot. Chunks from different senders must not be combined,
+    /// because their files for the same snapshot may differ.
     from: NodeId,
     meta: SnapshotMeta,
     /// All bytes before this offset were passed to the disk.
@@ -79,7 +82,9 @@ impl Raft {
     /// Records that the received snapshot is durable and loaded, and restarts the log after it.
     pub fn snapshot_installed(&mut self, meta: SnapshotMeta, now_ms: u64) {
         self.advance_clock(now_ms);
-        let Some(received) = self.incoming_snapshot.take_if(|incoming| incoming.is_complete) else { return };
+        let Some(received) = self.incoming_snapshot.take_if(|incoming| incoming.is_complete) else {
+            return;
+        };
         let match_index = meta.index;
         assert_eq!(
             match_index, received.meta.index,
@@ -93,10 +98,15 @@ impl Raft {
         }
     }
 
-    /// Records that the driver has discarded the partly or fully received snapshot at `index`. Chunks from its sender are ignored until `retry_at_ms`, and then the transfer starts over. Does nothing if another snapshot is being received by now.
+    /// Records that the driver has discarded the partly or fully received snapshot at `index`.
+    /// Chunks from its sender are ignored until `retry_at_ms`, and then the transfer starts over.
+    /// Does nothing if another snapshot is being received by now.
     pub fn snapshot_rejected(&mut self, index: Index, retry_at_ms: u64) {
-        if let Some(dropped) = self.incoming_snapshot.take_if(|incoming| incoming.meta.index == index) {
-            self.rejected_snapshot = Some(RejectedSnapshot { from: dropped.from, index, retry_at_ms });
+        if let Some(dropped) =
+            self.incoming_snapshot.take_if(|incoming| incoming.meta.index == index)
+        {
+            self.rejected_snapshot =
+                Some(RejectedSnapshot { from: dropped.from, index, retry_at_ms });
         }
     }
 
@@ -106,7 +116,8 @@ impl Raft {
         self.received_bytes().is_some()
     }
 
-    /// Returns the number of bytes received of a snapshot beyond the commit index, or `None` if no such snapshot is being received or installed.
+    /// Returns the number of bytes received of a snapshot beyond the commit index, or `None` if no
+    /// such snapshot is being received or installed.
     #[must_use]
     pub fn received_bytes(&self) -> Option<u64> {
         let incoming = self.incoming_snapshot.as_ref()?;
@@ -119,7 +130,9 @@ impl Raft {
         self.incoming_snapshot.as_ref().is_some_and(|incoming| incoming.is_complete)
     }
 
-    /// Asks the leader to restart a rejected snapshot once the retry delay has passed. Without this request, the leader would resend only after its retransmission timeout, which has doubled with each ignored chunk.
+    /// Asks the leader to restart a rejected snapshot once the retry delay has passed. Without this
+    /// request, the leader would resend only after its retransmission timeout, which has doubled
+    /// with each ignored chunk.
     pub(super) fn retry_snapshot(&mut self, leader: NodeId) {
         let due = self.rejected_snapshot.take_if(|rejected| rejected.retry_at_ms <= self.now_ms);
         if let Some(RejectedSnapshot { index, .. }) = due {
@@ -136,7 +149,8 @@ impl Raft {
 
     pub(super) fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotWrite) {
         self.follow_leader(from);
-        // Stop ignoring chunks when the retry delay has passed, or when they come from a new leader, which sends a different file.
+        // Stop ignoring chunks when the retry delay has passed, or when they come from a new
+        // leader, which sends a different file.
         self.rejected_snapshot
             .take_if(|rejected| rejected.from != from || rejected.retry_at_ms <= self.now_ms);
         if self.is_installing() || self.rejected_snapshot.is_some() {
@@ -144,7 +158,8 @@ impl Raft {
         }
 
         if self.log.contains(LogPosition { index: chunk.meta.index, term: chunk.meta.term }) {
-            // The log already has the snapshot's last entry, so it matches the leader's up to there, and the snapshot is not needed.
+            // The log already has the snapshot's last entry, so it matches the leader's up to
+            // there, and the snapshot is not needed.
             self.log.commit_to(chunk.meta.index);
         }
 
@@ -157,7 +172,9 @@ impl Raft {
         self.receive_chunk(from, chunk);
     }
 
-    /// Passes a chunk to the disk if it is the next one of its snapshot, and acknowledges the next offset needed. A chunk of another snapshot or sender starts a new transfer. The last chunk is only acknowledged after the installation.
+    /// Passes a chunk to the disk if it is the next one of its snapshot, and acknowledges the next
+    /// offset needed. A chunk of another snapshot or sender starts a new transfer. The last chunk
+    /// is only acknowledged after the installation.
     fn receive_chunk(&mut self, from: NodeId, chunk: SnapshotWrite) {
         debug_assert!(!self.is_installing(), "no chunk is accepted while a snapshot is installed");
 
@@ -168,11 +185,8 @@ impl Raft {
                 && incoming.meta.index == index
                 && incoming.meta.term == chunk.meta.term
         };
-        let mut incoming = self.incoming_snapshot.take().filter(is_same).unwrap_or_else(|| IncomingSnapshot {
-            from,
-            meta: chunk.meta.clone(),
-            next_offset: 0,
-            is_complete: false,
+        let mut incoming = self.incoming_snapshot.take().filter(is_same).unwrap_or_else(|| {
+            IncomingSnapshot { from, meta: chunk.meta.clone(), next_offset: 0, is_complete: false }
         });
 
         let is_next = chunk.offset == incoming.next_offset;

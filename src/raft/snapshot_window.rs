@@ -1,28 +1,38 @@
-//! Flow control for a snapshot transfer: decides which chunks the leader reads and sends to one follower, and when.
+//! Flow control for a snapshot transfer: decides which chunks the leader reads and sends to one
+//! follower, and when.
 //!
 //! ```text
 //!   | acknowledged | in flight, at most a window | being read | rest of the file |
 //! ```
 //!
-//! A transfer begins with one small chunk at a time. While acks arrive within about the minimum round-trip time (RTT), the chunk size doubles up to its limit, and then the window (the number of chunks in flight) grows. When acks take longer, chunks are queueing on the link and would delay heartbeats, so the window and then the chunk size shrink.
+//! A transfer begins with one small chunk at a time. While acks arrive within about the minimum
+//! round-trip time (RTT), the chunk size doubles up to its limit, and then the window (the number
+//! of chunks in flight) grows. When acks take longer, chunks are queueing on the link and would
+//! delay heartbeats, so the window and then the chunk size shrink.
 //!
-//! Slow acks can also mean that the RTT has grown, or that it was measured too short. So a transfer that shrinks measures the RTT again from time to time: it lets the window drain, and sends small probe chunks one at a time.
+//! Slow acks can also mean that the RTT has grown, or that it was measured too short. So a transfer
+//! that shrinks measures the RTT again from time to time: it lets the window drain, and sends small
+//! probe chunks one at a time.
 
 use std::collections::VecDeque;
 
 use super::config::MAX_SNAPSHOT_CHUNK_BYTES;
 use super::progress::ReplicationAction;
-use crate::types::{SnapshotMeta, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, SnapshotMeta};
 
 /// The smallest chunk size, except for the last chunk.
 const MIN_CHUNK_BYTES: usize = 64 << 10;
-/// The maximum number of chunks in flight. It bounds memory use, because leader and follower may both buffer all of them.
+/// The maximum number of chunks in flight. It bounds memory use, because leader and follower may
+/// both buffer all of them.
 const MAX_WINDOW: usize = 32;
 /// The maximum number of times that the retransmission timeout of a chunk is doubled.
 const MAX_BACKOFF_DOUBLINGS: u32 = 3;
-/// The minimum interval between two RTT measurements, as a multiple of the latency of the slow ack that triggers the second. Measurements must be rare, because each leaves the link idle for about two round trips.
+/// The minimum interval between two RTT measurements, as a multiple of the latency of the slow ack
+/// that triggers the second. Measurements must be rare, because each leaves the link idle for about
+/// two round trips.
 const MEASURE_INTERVAL_FACTOR: u64 = 16;
-/// The maximum number of probe chunks in one RTT measurement. A measurement ends when two samples agree, which may never happen on a link with much jitter.
+/// The maximum number of probe chunks in one RTT measurement. A measurement ends when two samples
+/// agree, which may never happen on a link with much jitter.
 const MAX_RTT_PROBES: u32 = 4;
 
 /// The leader's side of a snapshot transfer.
@@ -31,11 +41,14 @@ pub(super) struct OutgoingSnapshot {
     pub(super) meta: SnapshotMeta,
     /// The follower has acknowledged all bytes before this offset.
     acked_offset: u64,
-    /// The chunks that were sent but not acknowledged, in file order. They begin at the acknowledged offset and have no gaps.
+    /// The chunks that were sent but not acknowledged, in file order. They begin at the
+    /// acknowledged offset and have no gaps.
     inflight: VecDeque<InflightChunk>,
     /// True while the driver is reading the next chunk from the disk.
     is_reading: bool,
-    /// The time at which the follower first answered a heartbeat that was sent after the oldest chunk in flight. The retransmission timeout of that chunk starts then. `Some(0)` means that the link has broken, so the timeout counts as expired.
+    /// The time at which the follower first answered a heartbeat that was sent after the oldest
+    /// chunk in flight. The retransmission timeout of that chunk starts then. `Some(0)` means that
+    /// the link has broken, so the timeout counts as expired.
     overtaken_ms: Option<u64>,
     /// The size of the next chunk, unless an RTT measurement is running.
     chunk_bytes: usize,
@@ -43,13 +56,17 @@ pub(super) struct OutgoingSnapshot {
     window: usize,
     /// The shortest time from sending a chunk to its ack, which estimates the round-trip time.
     min_rtt_ms: Option<u64>,
-    /// The number of probe chunks that the running RTT measurement may still send, one at a time; 0 if no measurement is running.
+    /// The number of probe chunks that the running RTT measurement may still send, one at a time; 0
+    /// if no measurement is running.
     rtt_probes_left: u32,
-    /// The time at which the last RTT measurement began. If `None`, the next slow ack starts a measurement.
+    /// The time at which the last RTT measurement began. If `None`, the next slow ack starts a
+    /// measurement.
     measured_ms: Option<u64>,
-    /// The number of times that the retransmission timeout is doubled. It rises with each retransmission, because on a slow link heartbeats overtake chunks that are not lost.
+    /// The number of times that the retransmission timeout is doubled. It rises with each
+    /// retransmission, because on a slow link heartbeats overtake chunks that are not lost.
     backoff_doublings: u32,
-    /// True if the follower has asked to restart at offset 0, as it does after it has received a corrupt file.
+    /// True if the follower has asked to restart at offset 0, as it does after it has received a
+    /// corrupt file.
     has_restarted: bool,
 }
 
@@ -58,9 +75,11 @@ struct InflightChunk {
     /// The file offset after the last byte of the chunk.
     end: u64,
     is_last: bool,
-    /// True if chunks cannot grow beyond this one: it has the maximum chunk size, or the driver read fewer bytes than requested.
+    /// True if chunks cannot grow beyond this one: it has the maximum chunk size, or the driver
+    /// read fewer bytes than requested.
     is_max_size: bool,
-    /// True if the chunk is small and no other chunk was in flight. Its ack then measures the round-trip time without queueing.
+    /// True if the chunk is small and no other chunk was in flight. Its ack then measures the
+    /// round-trip time without queueing.
     is_rtt_probe: bool,
     sent_ms: u64,
     /// The round number of the last heartbeat that was sent before the chunk.
@@ -93,17 +112,21 @@ impl OutgoingSnapshot {
         !self.inflight.is_empty() && self.overtaken_ms != Some(0)
     }
 
-    /// Returns whether the transfer is blocked on the leader's disk. Either no chunk is in flight, so the follower waits for a read, or the follower has restarted the transfer, so the leader's file may need to be repaired.
+    /// Returns whether the transfer is blocked on the leader's disk. Either no chunk is in flight,
+    /// so the follower waits for a read, or the follower has restarted the transfer, so the
+    /// leader's file may need to be repaired.
     pub(super) fn needs_disk(&self) -> bool {
         self.inflight.is_empty() || self.has_restarted
     }
 
-    /// Returns whether the chunk at `offset` of this snapshot is the one that the driver was last asked to read.
+    /// Returns whether the chunk at `offset` of this snapshot is the one that the driver was last
+    /// asked to read.
     pub(super) fn awaits_read(&self, meta: &SnapshotMeta, offset: u64) -> bool {
         self.is_reading && self.meta.index == meta.index && offset == self.next_offset()
     }
 
-    /// Records that the next chunk was sent. `heartbeat` is the round number of the leader's latest heartbeat.
+    /// Records that the next chunk was sent. `heartbeat` is the round number of the leader's latest
+    /// heartbeat.
     pub(super) fn on_sent(&mut self, len_bytes: usize, is_last: bool, heartbeat: u64, now_ms: u64) {
         self.is_reading = false;
         self.inflight.push_back(InflightChunk {
@@ -116,7 +139,8 @@ impl OutgoingSnapshot {
         });
     }
 
-    /// Returns a request to read the next chunk, if the window has space and no read is in progress.
+    /// Returns a request to read the next chunk, if the window has space and no read is in
+    /// progress.
     pub(super) fn next_read(&mut self) -> Option<ReplicationAction> {
         let window = if self.rtt_probes_left > 0 { 1 } else { self.window };
         let has_space = self.inflight.len() < window && self.overtaken_ms != Some(0);
@@ -124,7 +148,8 @@ impl OutgoingSnapshot {
         (has_space && has_more && !self.is_reading).then(|| self.request_read())
     }
 
-    /// Handles an ack, in which the follower names the next `offset` that it needs. Returns false for a duplicate ack, which makes no progress.
+    /// Handles an ack, in which the follower names the next `offset` that it needs. Returns false
+    /// for a duplicate ack, which makes no progress.
     pub(super) fn on_ack(&mut self, offset: u64, timing: &AdaptiveTiming, now_ms: u64) -> bool {
         self.has_restarted |= offset == 0;
         if offset == self.acked_offset {
@@ -138,7 +163,8 @@ impl OutgoingSnapshot {
                 self.adjust_rate(self.inflight[at], timing, now_ms);
                 self.inflight.drain(..=at);
             }
-            // The offset ends no chunk in flight: the follower has restarted the transfer, or acknowledges chunks that were already considered lost.
+            // The offset ends no chunk in flight: the follower has restarted the transfer, or
+            // acknowledges chunks that were already considered lost.
             None => self.rewind(),
         }
         true
@@ -146,8 +172,15 @@ impl OutgoingSnapshot {
 
     /// Handles a heartbeat reply, and detects lost chunks.
     ///
-    /// A reply to a heartbeat that was sent after the oldest chunk starts that chunk's retransmission timeout. Once the timeout has expired, all chunks in flight are considered lost and will be sent again.
-    pub(super) fn on_heartbeat_reply(&mut self, heartbeat: u64, timing: &AdaptiveTiming, now_ms: u64) {
+    /// A reply to a heartbeat that was sent after the oldest chunk starts that chunk's
+    /// retransmission timeout. Once the timeout has expired, all chunks in flight are considered
+    /// lost and will be sent again.
+    pub(super) fn on_heartbeat_reply(
+        &mut self,
+        heartbeat: u64,
+        timing: &AdaptiveTiming,
+        now_ms: u64,
+    ) {
         if self.inflight.front().is_some_and(|oldest| heartbeat > oldest.heartbeat)
             && now_ms
                 >= *self.overtaken_ms.get_or_insert(now_ms)
@@ -158,19 +191,22 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Handles a broken link. Chunks in flight are sent again once the follower answers a later heartbeat.
+    /// Handles a broken link. Chunks in flight are sent again once the follower answers a later
+    /// heartbeat.
     pub(super) fn on_link_broken(&mut self) {
         self.overtaken_ms = self.inflight.front().map(|_| 0);
     }
 
-    /// Discards the chunks in flight and resumes at the acknowledged offset (go-back-N). All of them must be sent again, because a follower drops every chunk after a gap.
+    /// Discards the chunks in flight and resumes at the acknowledged offset (go-back-N). All of
+    /// them must be sent again, because a follower drops every chunk after a gap.
     fn rewind(&mut self) {
         self.inflight.clear();
         self.is_reading = false;
         self.overtaken_ms = None;
         self.window = 1;
 
-        // A late ack of the original chunk would look like a very fast ack of its retransmission, and make the minimum RTT too small. So let the next slow ack start a new measurement.
+        // A late ack of the original chunk would look like a very fast ack of its retransmission,
+        // and make the minimum RTT too small. So let the next slow ack start a new measurement.
         self.measured_ms = None;
     }
 
@@ -191,7 +227,11 @@ impl OutgoingSnapshot {
 
         self.is_reading = true;
         let meta = Box::new(self.meta.clone());
-        ReplicationAction::Snapshot { meta, offset: self.next_offset(), max_bytes: self.max_bytes() }
+        ReplicationAction::Snapshot {
+            meta,
+            offset: self.next_offset(),
+            max_bytes: self.max_bytes(),
+        }
     }
 
     /// Adjusts the chunk size and the window to the time that the ack of a chunk took.
@@ -199,7 +239,8 @@ impl OutgoingSnapshot {
         let took_ms = now_ms - chunk.sent_ms;
 
         if self.rtt_probes_left > 0 && chunk.is_rtt_probe {
-            // Chunks that were considered lost may still be queued ahead of a probe and delay it. So a sample that differs from the previous RTT must be confirmed by another probe.
+            // Chunks that were considered lost may still be queued ahead of a probe and delay it.
+            // So a sample that differs from the previous RTT must be confirmed by another probe.
             let differs = |last_ms: u64| last_ms.abs_diff(took_ms) > timing.heartbeat_ms();
             let is_new = self.min_rtt_ms.replace(took_ms).is_some_and(differs);
             self.rtt_probes_left = if is_new { self.rtt_probes_left - 1 } else { 0 };
@@ -211,15 +252,19 @@ impl OutgoingSnapshot {
         let min_rtt_ms = self.min_rtt_ms.map_or(took_ms, |last_ms| last_ms.min(took_ms));
         self.min_rtt_ms = Some(min_rtt_ms);
 
-        // A link that delivers several chunks in time is not slow. Earlier retransmissions were then caused by real losses, so reset the backoff.
+        // A link that delivers several chunks in time is not slow. Earlier retransmissions were
+        // then caused by real losses, so reset the backoff.
         if self.window > 1 && took_ms < timing.for_any_peer().settle_ms() {
             self.backoff_doublings = 0;
         }
 
-        // An ack that exceeds the minimum RTT by more than this limit indicates queueing. Chunks of maximum size get two more round trips, because TCP grows its congestion window only while data is queued for that long.
+        // An ack that exceeds the minimum RTT by more than this limit indicates queueing. Chunks of
+        // maximum size get two more round trips, because TCP grows its congestion window only while
+        // data is queued for that long.
         let limit_ms = timing.heartbeat_ms() + if chunk.is_max_size { 2 * min_rtt_ms } else { 0 };
         match took_ms - min_rtt_ms > limit_ms {
-            // The chunk was sent before the window last shrank, so its delay has already been acted on.
+            // The chunk was sent before the window last shrank, so its delay has already been acted
+            // on.
             true if self.inflight.len() > self.window => {}
             true => self.shrink(took_ms, now_ms),
             false if chunk.is_max_size => self.window = MAX_WINDOW.min(self.window + 1),
@@ -227,7 +272,8 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Halves the window, or the chunk size if the window is 1, after a slow ack that took `took_ms`. Starts an RTT measurement if one is due.
+    /// Halves the window, or the chunk size if the window is 1, after a slow ack that took
+    /// `took_ms`. Starts an RTT measurement if one is due.
     fn shrink(&mut self, took_ms: u64, now_ms: u64) {
         if self.window > 1 {
             self.window /= 2;
@@ -235,7 +281,8 @@ impl OutgoingSnapshot {
             self.chunk_bytes = MIN_CHUNK_BYTES.max(self.chunk_bytes / 2);
         }
 
-        if self.measured_ms.is_none_or(|at_ms| now_ms >= at_ms + MEASURE_INTERVAL_FACTOR * took_ms) {
+        if self.measured_ms.is_none_or(|at_ms| now_ms >= at_ms + MEASURE_INTERVAL_FACTOR * took_ms)
+        {
             self.rtt_probes_left = MAX_RTT_PROBES;
             self.measured_ms = Some(now_ms);
         }
@@ -260,7 +307,10 @@ mod tests {
     }
 
     /// Runs a transfer over a link whose round trip and bandwidth depend on the time.
-    fn transfer(round_trip_ms: impl Fn(u64) -> u64, bytes_per_ms: impl Fn(u64) -> u64) -> TransferStats {
+    fn transfer(
+        round_trip_ms: impl Fn(u64) -> u64,
+        bytes_per_ms: impl Fn(u64) -> u64,
+    ) -> TransferStats {
         let timing = AdaptiveTiming::default();
         let (mut chunks, first) = OutgoingSnapshot::begin(SnapshotMeta::default());
         let mut first = Some(first);

@@ -1,6 +1,10 @@
 //! Paces write batches or ReadIndex rounds, so that many requests share each one.
 //!
-//! Each batch costs every member messages. When batches complete quickly, a small limit on the number in flight is enough: requests that arrive meanwhile form the next batch, and wait for less than a millisecond. With a long round trip or a slow disk, that limit would make them wait for a whole round trip. So beyond the limit, another batch may still be sent once the previous one is about a millisecond old.
+//! Each batch costs every member messages. When batches complete quickly, a small limit on the
+//! number in flight is enough: requests that arrive meanwhile form the next batch, and wait for
+//! less than a millisecond. With a long round trip or a slow disk, that limit would make them wait
+//! for a whole round trip. So beyond the limit, another batch may still be sent once the previous
+//! one is about a millisecond old.
 //!
 //! ```text
 //!   fast path   |──>|──>|──>            the count decides
@@ -9,11 +13,13 @@
 //!                  |───────────────>
 //! ```
 //!
-//! The gap grows with the number of batches in flight, so that the maximum number spans about half a second.
+//! The gap grows with the number of batches in flight, so that the maximum number spans about half
+//! a second.
 
 /// The maximum number of batches in flight.
 const MAX_IN_FLIGHT: usize = 128;
-/// The minimum gap before the first batch that exceeds the unpaced limit. It is 2 because the clock counts whole milliseconds, so a gap of 1 could end at once.
+/// The minimum gap before the first batch that exceeds the unpaced limit. It is 2 because the clock
+/// counts whole milliseconds, so a gap of 1 could end at once.
 const FIRST_GAP_MS: u64 = 2;
 /// Later gaps are 1 ms, plus 1 ms for every this many batches in flight beyond the unpaced limit.
 const IN_FLIGHT_PER_MS: usize = 16;
@@ -28,7 +34,8 @@ pub struct BatchSpacing {
 }
 
 impl BatchSpacing {
-    /// Returns whether another batch may be sent now, and if so, records it as sent. Up to `max_unpaced` batches may be in flight without any gap between them.
+    /// Returns whether another batch may be sent now, and if so, records it as sent. Up to
+    /// `max_unpaced` batches may be in flight without any gap between them.
     pub fn try_send(&mut self, in_flight: usize, max_unpaced: usize, now_ms: u64) -> bool {
         self.due_ms = match in_flight.checked_sub(max_unpaced) {
             _ if in_flight >= MAX_IN_FLIGHT => u64::MAX,
@@ -44,7 +51,8 @@ impl BatchSpacing {
         true
     }
 
-    /// Returns the time after `now_ms` at which the delayed batch may be sent, or `u64::MAX` if no batch waits for a timer.
+    /// Returns the time after `now_ms` at which the delayed batch may be sent, or `u64::MAX` if no
+    /// batch waits for a timer.
     #[must_use]
     pub fn deadline_ms(&self, now_ms: u64) -> u64 {
         if self.due_ms > now_ms { self.due_ms } else { u64::MAX }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::progress::{Progress, ProgressState};
 use super::{LogPosition, Raft, RaftRole, quorum};
-use crate::types::{Configuration, EntryKind, HardState, Index, NodeId, Term, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, Configuration, EntryKind, HardState, Index, NodeId, Term};
 
 /// A point-in-time view of one server's Raft state.
 #[derive(Clone, Debug)]
@@ -20,7 +20,9 @@ pub struct RaftStatus<'a> {
     pub leader: Option<NodeId>,
     /// The commit index.
     pub commit: Index,
-    /// The leader's commit index one election timeout ago, but at least the first entry of its term. A follower that has reached it counts as caught up. `None` if this server is not the leader.
+    /// The leader's commit index one election timeout ago, but at least the first entry of its
+    /// term. A follower that has reached it counts as caught up. `None` if this server is not the
+    /// leader.
     pub earlier_commit: Option<Index>,
     /// The index of the last entry in the log.
     pub last_index: Index,
@@ -38,7 +40,8 @@ pub struct RaftStatus<'a> {
     pub progress: BTreeMap<NodeId, PeerStatus>,
 }
 
-/// The Raft state that changes with almost every input. It is cheaper to get than the full status, for callers that check it after each step.
+/// The Raft state that changes with almost every input. It is cheaper to get than the full status,
+/// for callers that check it after each step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftSummary {
     /// The role of the server in its term.
@@ -75,11 +78,13 @@ pub enum RoleName {
     PreCandidate,
     /// Runs a campaign, and requests votes in a new term.
     Candidate,
-    /// Stores the leader's entries, and does not vote. A server that is in no configuration yet also has this role.
+    /// Stores the leader's entries, and does not vote. A server that is in no configuration yet
+    /// also has this role.
     Learner,
 }
 
-/// The leader's commit index at each heartbeat, with its time, going back one election timeout. The oldest is the index that a follower must have reached to count as caught up.
+/// The leader's commit index at each heartbeat, with its time, going back one election timeout. The
+/// oldest is the index that a follower must have reached to count as caught up.
 #[derive(Clone, Debug)]
 pub(super) struct RecentCommits(VecDeque<(u64, Index)>);
 
@@ -124,13 +129,15 @@ impl Raft {
         (self.term(), self.leader)
     }
 
-    /// Returns whether the voters that satisfy the predicate are a majority. A joint configuration needs a majority of both voter sets.
+    /// Returns whether the voters that satisfy the predicate are a majority. A joint configuration
+    /// needs a majority of both voter sets.
     #[must_use]
     pub fn is_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
         quorum::majority_value(self.log.configuration(), predicate) == Some(true)
     }
 
-    /// Returns the role, term, vote, commit index and end of the log, without the cost of a full [`status`](Raft::status).
+    /// Returns the role, term, vote, commit index and end of the log, without the cost of a full
+    /// [`status`](Raft::status).
     #[must_use]
     pub fn summary(&self) -> RaftSummary {
         RaftSummary {
@@ -168,10 +175,13 @@ impl Raft {
         self.log.position(index).map(|position| position.term)
     }
 
-    /// Returns whether the log may have client commands after `position`, comparing by term and then by index. No-op and configuration entries do not count. Entries that are not in memory are assumed to have commands.
+    /// Returns whether the log may have client commands after `position`, comparing by term and
+    /// then by index. No-op and configuration entries do not count. Entries that are not in memory
+    /// are assumed to have commands.
     #[must_use]
     pub fn has_commands_after(&self, position: LogPosition) -> bool {
-        let is_later = |other: LogPosition| (other.term, other.index) > (position.term, position.index);
+        let is_later =
+            |other: LogPosition| (other.term, other.index) > (position.term, position.index);
         let mut current = self.log.last();
         while is_later(current) {
             match (self.log.get(current.index), self.log.position(current.index.prev())) {
@@ -194,7 +204,8 @@ impl Raft {
         }
     }
 
-    /// Returns the leader's commit index of one election timeout ago, or `None` if this server is not the leader.
+    /// Returns the leader's commit index of one election timeout ago, or `None` if this server is
+    /// not the leader.
     pub(super) fn earlier_commit(&self) -> Option<Index> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         leader.recent_commits.0.front().map(|(_, commit)| *commit)

@@ -1,8 +1,12 @@
 //! Transfers leadership to another voter (thesis §3.10).
 //!
-//! The leader rejects proposals, waits until its whole log is committed and the target has all of it, and then sends the target `TimeoutNow`. The target's vote requests are marked as a transfer, so voters answer them although they have a working leader (see `election`). If no new leader is elected in time, the old leader continues, and prefers another target next time.
+//! The leader rejects proposals, waits until its whole log is committed and the target has all of
+//! it, and then sends the target `TimeoutNow`. The target's vote requests are marked as a transfer,
+//! so voters answer them although they have a working leader (see `election`). If no new leader is
+//! elected in time, the old leader continues, and prefers another target next time.
 //!
-//! That timeout is long when disks are slow, and all writes are blocked until it ends. So a transfer is cancelled early if its target stops responding before `TimeoutNow` was sent.
+//! That timeout is long when disks are slow, and all writes are blocked until it ends. So a
+//! transfer is cancelled early if its target stops responding before `TimeoutNow` was sent.
 
 use thiserror::Error;
 
@@ -60,7 +64,9 @@ impl LeaderTransfer {
 }
 
 impl Raft {
-    /// Starts a leadership transfer to `to`, or if that is `None`, to the best successor whose health is at least `min_health`. Returns the target. Proposals are rejected until the transfer completes or times out.
+    /// Starts a leadership transfer to `to`, or if that is `None`, to the best successor whose
+    /// health is at least `min_health`. Returns the target. Proposals are rejected until the
+    /// transfer completes or times out.
     ///
     /// # Errors
     /// When this server is not the leader or has no valid target; see [`TransferError`].
@@ -99,7 +105,9 @@ impl Raft {
         Ok(to)
     }
 
-    /// Sends `TimeoutNow` to the target of the transfer once it has the whole log and all entries are committed. Waiting for the commit lets this leader's clients learn the outcome of their writes. The entries need not be durable on this leader's own disk.
+    /// Sends `TimeoutNow` to the target of the transfer once it has the whole log and all entries
+    /// are committed. Waiting for the commit lets this leader's clients learn the outcome of their
+    /// writes. The entries need not be durable on this leader's own disk.
     pub(super) fn advance_transfer(&mut self) {
         let term = self.term();
         let RaftRole::Leader(leader) = &mut self.role else { return };
@@ -112,11 +120,13 @@ impl Raft {
         }
     }
 
-    /// Cancels a transfer that has timed out, or whose target stopped responding before `TimeoutNow` was sent. Also expires the penalty of earlier failed targets.
+    /// Cancels a transfer that has timed out, or whose target stopped responding before
+    /// `TimeoutNow` was sent. Also expires the penalty of earlier failed targets.
     pub(super) fn expire_transfer(&mut self) {
         let RaftRole::Leader(leader) = &self.role else { return };
         let has_failed = leader.transfer.as_ref().is_some_and(|transfer| {
-            self.now_ms >= transfer.deadline_ms || !transfer.has_sent_timeout_now && self.is_unreachable(transfer.to)
+            self.now_ms >= transfer.deadline_ms
+                || !transfer.has_sent_timeout_now && self.is_unreachable(transfer.to)
         });
 
         let RaftRole::Leader(leader) = &mut self.role else { return };
@@ -128,10 +138,12 @@ impl Raft {
         leader.failed_transfers.retain(|_, failed_ms| self.now_ms < *failed_ms + penalty_ms);
     }
 
-    /// Steps down at once, and sends `TimeoutNow` to the best successor so that the cluster need not wait for an election timeout.
+    /// Steps down at once, and sends `TimeoutNow` to the best successor so that the cluster need
+    /// not wait for an election timeout.
     pub(super) fn transfer_and_step_down(&mut self) {
         if let Some(successor) = self.best_successor(|_| true) {
-            // Send the successor its deferred entries first. Otherwise a voter that already has those entries would reject the successor's vote request.
+            // Send the successor its deferred entries first. Otherwise a voter that already has
+            // those entries would reject the successor's vote request.
             self.replicate_to(|peer, _, _, _| peer == successor);
             self.send(successor, RaftMessage::TimeoutNow { term: self.term() });
         }
@@ -144,7 +156,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether this leader has received no message from `peer` within the election timeout. Returns true if this server is not the leader.
+    /// Returns whether this leader has received no message from `peer` within the election timeout.
+    /// Returns true if this server is not the leader.
     pub(super) fn is_unreachable(&self, peer: NodeId) -> bool {
         let RaftRole::Leader(leader) = &self.role else { return true };
         let contact_ms = leader.progress.get(&peer).map(Progress::contact_ms);

@@ -1,4 +1,5 @@
-//! Encodes and decodes Raft messages. The peer connection adds framing and a checksum; each entry also has its own checksum.
+//! Encodes and decodes Raft messages. The peer connection adds framing and a checksum; each entry
+//! also has its own checksum.
 //!
 //! ```text
 //!  +-----+------+--------------------------------------------------------------------------+
@@ -12,19 +13,21 @@
 //!  data                          to the end
 //! ```
 //!
-//! Integers are little-endian. Fields of variable length come last and end with the frame. So the decoder never allocates memory for a length field, which a corrupt message could make huge.
+//! Integers are little-endian. Fields of variable length come last and end with the frame. So the
+//! decoder never allocates memory for a length field, which a corrupt message could make huge.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use thiserror::Error;
 
 use super::config::MAX_SNAPSHOT_CHUNK_BYTES;
-use super::message::{RaftMessage, LogPosition};
+use super::message::{LogPosition, RaftMessage};
 use crate::types::{
-    CommandError, Configuration, ConfigurationError, Entry, EntryError, EntryKind, StoreFormat, Index,
-    Revision, SnapshotMeta, Term, check_commands,
+    CommandError, Configuration, ConfigurationError, Entry, EntryError, EntryKind, Index, Revision,
+    SnapshotMeta, StoreFormat, Term, check_commands,
 };
 
-/// The largest index and revision that a received snapshot may have. No real log reaches it, and it leaves enough headroom that later indexes and revisions cannot overflow.
+/// The largest index and revision that a received snapshot may have. No real log reaches it, and it
+/// leaves enough headroom that later indexes and revisions cannot overflow.
 const MAX_LOG_INDEX: u64 = 1 << 60;
 
 /// The reason why a message could not be decoded.
@@ -95,7 +98,8 @@ pub fn encode(message: &RaftMessage, out: &mut BytesMut) {
     }
 }
 
-/// Appends the encoded message to `out` without its entries, and returns those entries. The caller must send their records directly afterwards.
+/// Appends the encoded message to `out` without its entries, and returns those entries. The caller
+/// must send their records directly afterwards.
 pub fn encode_head<'a>(message: &'a RaftMessage, out: &mut BytesMut) -> &'a [Entry] {
     out.put_u8(tag(message));
     out.put_u64_le(message.term().0);
@@ -157,7 +161,9 @@ pub fn decode(mut bytes: Bytes) -> Result<RaftMessage, WireError> {
     let message = match tag {
         PRE_VOTE => RaftMessage::PreVote { term, last: read_position(input)? },
         PRE_VOTE_REPLY => RaftMessage::PreVoteReply { term, granted: read_flag(input)? },
-        VOTE => RaftMessage::Vote { term, last: read_position(input)?, transfer: read_flag(input)? },
+        VOTE => {
+            RaftMessage::Vote { term, last: read_position(input)?, transfer: read_flag(input)? }
+        }
         VOTE_REPLY => RaftMessage::VoteReply { term, granted: read_flag(input)? },
         APPEND => {
             let prev = read_position(input)?;
@@ -165,21 +171,31 @@ pub fn decode(mut bytes: Bytes) -> Result<RaftMessage, WireError> {
             RaftMessage::Append { term, prev, commit, entries: read_entries(input, prev, term)? }
         }
         APPENDED => RaftMessage::Appended { term, match_index: read_log_index(input)? },
-        REJECTED => RaftMessage::Rejected { term, prev_index: read_log_index(input)?, hint: read_position(input)? },
-        HEARTBEAT => {
-            RaftMessage::Heartbeat { term, commit: read_log_index(input)?, round: input.try_get_u64_le()? }
-        }
+        REJECTED => RaftMessage::Rejected {
+            term,
+            prev_index: read_log_index(input)?,
+            hint: read_position(input)?,
+        },
+        HEARTBEAT => RaftMessage::Heartbeat {
+            term,
+            commit: read_log_index(input)?,
+            round: input.try_get_u64_le()?,
+        },
         HEARTBEAT_REPLY => RaftMessage::HeartbeatReply { term, round: input.try_get_u64_le()? },
         COMMIT => RaftMessage::Commit { term, commit: read_log_index(input)? },
         READ_INDEX => RaftMessage::ReadIndex { term, batch: input.try_get_u64_le()? },
-        READ_INDEX_REPLY => {
-            RaftMessage::ReadIndexReply { term, batch: input.try_get_u64_le()?, index: read_log_index(input)? }
-        }
+        READ_INDEX_REPLY => RaftMessage::ReadIndexReply {
+            term,
+            batch: input.try_get_u64_le()?,
+            index: read_log_index(input)?,
+        },
         TIMEOUT_NOW => RaftMessage::TimeoutNow { term },
         SNAPSHOT_CHUNK => read_snapshot_chunk(input, term)?,
-        SNAPSHOT_ACK => {
-            RaftMessage::SnapshotAck { term, index: read_log_index(input)?, offset: input.try_get_u64_le()? }
-        }
+        SNAPSHOT_ACK => RaftMessage::SnapshotAck {
+            term,
+            index: read_log_index(input)?,
+            offset: input.try_get_u64_le()?,
+        },
         NEWER_TERM => RaftMessage::NewerTerm { term },
         other => return Err(WireError::Tag(other)),
     };
@@ -238,7 +254,8 @@ fn read_flag(input: &mut Bytes) -> Result<bool, WireError> {
     }
 }
 
-/// Decodes the entries of an append. They must be contiguous after `prev`, with terms that never decrease and do not exceed `term`.
+/// Decodes the entries of an append. They must be contiguous after `prev`, with terms that never
+/// decrease and do not exceed `term`.
 fn read_entries(input: &mut Bytes, prev: LogPosition, term: Term) -> Result<Vec<Entry>, WireError> {
     let mut entries = Vec::new();
     let mut previous = prev;
@@ -251,7 +268,9 @@ fn read_entries(input: &mut Bytes, prev: LogPosition, term: Term) -> Result<Vec<
         }
 
         if entry.upgrade() > Some(StoreFormat::LATEST) {
-            // This entry upgrades to a format that this release does not support, so later entries may have unknown commands. Stop decoding. The replica detects the upgrade and does not pass this message to Raft.
+            // This entry upgrades to a format that this release does not support, so later entries
+            // may have unknown commands. Stop decoding. The replica detects the upgrade and does
+            // not pass this message to Raft.
             input.clear();
             entries.push(entry);
             break;
@@ -303,7 +322,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Command, EntryBuilder, HEADER_BYTES, ClusterMember, NodeId};
+    use crate::types::{ClusterMember, Command, EntryBuilder, HEADER_BYTES, NodeId};
 
     fn any_term() -> impl Strategy<Value = Term> {
         any::<u64>().prop_map(Term)
@@ -427,7 +446,8 @@ mod tests {
     #[test]
     fn entries_that_do_not_follow_each_other_are_rejected() {
         let prev = LogPosition { index: Index(4), term: Term(2) };
-        let append = |entries| RaftMessage::Append { term: Term(3), prev, commit: Index(0), entries };
+        let append =
+            |entries| RaftMessage::Append { term: Term(3), prev, commit: Index(0), entries };
         let gap = append(vec![Entry::noop(Index(6), Term(3))]);
         assert_eq!(decode(encoded(&gap)), Err(WireError::Order(Index(6))));
         let falling = append(vec![Entry::noop(Index(5), Term(1))]);
@@ -445,7 +465,8 @@ mod tests {
             builder.seal(Index(index), Term(3))
         };
         let prev = LogPosition { index: Index(4), term: Term(2) };
-        let append = |entries| RaftMessage::Append { term: Term(3), prev, commit: Index(0), entries };
+        let append =
+            |entries| RaftMessage::Append { term: Term(3), prev, commit: Index(0), entries };
         let later = [5, 6].map(|index| upgrade(index, StoreFormat(StoreFormat::LATEST.0 + 1)));
         assert_eq!(decode(encoded(&append(later.to_vec()))), Ok(append(later[..1].to_vec())));
         assert!(decode(encoded(&append(vec![upgrade(5, StoreFormat::LATEST)]))).is_err());
@@ -492,7 +513,8 @@ mod tests {
     fn a_snapshot_chunk_over_the_limit_is_rejected() {
         let data = Bytes::from(vec![0; MAX_SNAPSHOT_CHUNK_BYTES + 1]);
         let meta = Box::default();
-        let chunk = RaftMessage::SnapshotChunk { term: Term(1), meta, offset: 0, data, last: false };
+        let chunk =
+            RaftMessage::SnapshotChunk { term: Term(1), meta, offset: 0, data, last: false };
         let refused = Err(WireError::Chunk(MAX_SNAPSHOT_CHUNK_BYTES + 1));
         assert_eq!(decode(encoded(&chunk)), refused);
     }

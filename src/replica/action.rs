@@ -1,10 +1,12 @@
-//! Defines the outputs of a replica: responses to client requests, actions and log events. A replica does no I/O itself, so the driver (`server/executor/driver.rs`) executes its actions, in order.
+//! Defines the outputs of a replica: responses to client requests, actions and log events. A
+//! replica does no I/O itself, so the driver (`server/executor/driver.rs`) executes its actions, in
+//! order.
 
 use bytes::Bytes;
 
 use super::advice::AdviceNote;
 use super::config::RejoinPlan;
-use super::failure::{RequestFailure, NotReadyReason};
+use super::failure::{NotReadyReason, RequestFailure};
 use super::file_read::FileRead;
 use super::log::{PersistRequest, SnapshotRejection};
 use super::message::PeerMessage;
@@ -12,26 +14,30 @@ use super::status::CapacityAlarms;
 use super::wait_reason::ClusterWaitReason;
 use crate::raft::{ReadyNumber, StepDownReason};
 use crate::storage::{DiskOp, FileName, RecoveryError};
-use crate::store::{ApplyOutcome, StoreGarbage, StateHash, Version};
+use crate::store::{ApplyOutcome, StateHash, StoreGarbage, Version};
 use crate::types::{
-    MemberChangeKind, ClusterId, Configuration, CorruptionAlarm, Entry, StoreFormat, HardState, Index, LogSpace,
-    NodeId, Revision, SnapshotMeta,
+    ClusterId, Configuration, CorruptionAlarm, Entry, HardState, Index, LogSpace, MemberChangeKind,
+    NodeId, Revision, SnapshotMeta, StoreFormat,
 };
 
-/// The outcome of one or more client requests. `R` is the handle by which the service finds the client of a request.
+/// The outcome of one or more client requests. `R` is the handle by which the service finds the
+/// client of a request.
 #[derive(Debug)]
 pub enum ReplicaResponse<R> {
-    /// Serve these linearizable reads from the store, which has applied all entries that they must see.
+    /// Serve these linearizable reads from the store, which has applied all entries that they must
+    /// see.
     Serve(Vec<R>),
     /// These writes are committed and applied, with these results.
     Written(Vec<(R, ApplyOutcome)>),
     /// These requests have failed.
     Failed(Vec<R>, RequestFailure),
-    /// This server cannot serve these requests, so their clients should try another member. The requests had no effect.
+    /// This server cannot serve these requests, so their clients should try another member. The
+    /// requests had no effect.
     Rejected(Vec<R>, NotReadyReason),
 }
 
-/// An effect that the driver must execute for the replica, such as sending a message or writing to the disk.
+/// An effect that the driver must execute for the replica, such as sending a message or writing to
+/// the disk.
 #[derive(Debug)]
 pub enum ReplicaAction {
     /// Send a message over the peer link to `to`. It may be dropped; Raft tolerates that.
@@ -41,7 +47,10 @@ pub enum ReplicaAction {
         /// The message.
         message: PeerMessage,
     },
-    /// Write to the disk, then pass [`DiskDone`](super::ReplicaInput::DiskDone) to the replica. If the disk is full and the operation can wait for free space, pass [`DiskFull`](super::ReplicaInput::DiskFull) instead. After any other failure, end the process.
+    /// Write to the disk, then pass [`DiskDone`](super::ReplicaInput::DiskDone) to the replica. If
+    /// the disk is full and the operation can wait for free space, pass
+    /// [`DiskFull`](super::ReplicaInput::DiskFull) instead. After any other failure, end the
+    /// process.
     Write {
         /// The queue that the write belongs to. Each queue has at most one write in flight.
         queue: DiskQueue,
@@ -85,14 +94,16 @@ pub enum ReplicaAction {
         /// `host:port` of the members in the latest configuration.
         members: Vec<String>,
     },
-    /// Resolve each `host:port`, then pass [`Addresses`](super::ReplicaInput::Addresses), also after a failure.
+    /// Resolve each `host:port`, then pass [`Addresses`](super::ReplicaInput::Addresses), also
+    /// after a failure.
     LookUp(Vec<String>),
     /// Open the peer links, because this server has joined or bootstrapped a cluster.
     EnterCluster {
         /// The id of the cluster.
         cluster: ClusterId,
     },
-    /// [Record](super::lifecycle::startup::end) this shutdown reason in the data directory, and end the process. A removed server drains its requests first; any other stops at once.
+    /// [Record](super::lifecycle::startup::end) this shutdown reason in the data directory, and end
+    /// the process. A removed server drains its requests first; any other stops at once.
     Shutdown(ShutdownReason),
     /// End the process at once. An older process runs with this server's identity, and both would
     /// vote under one id.
@@ -100,43 +111,58 @@ pub enum ReplicaAction {
         /// The address of the other process.
         at: String,
     },
-    /// Stop at once, because a snapshot or log entries that the store needs cannot be read. If the error [is corruption](RecoveryError::is_corruption), heal: replace the data with a copy from the peers.
+    /// Stop at once, because a snapshot or log entries that the store needs cannot be read. If the
+    /// error [is corruption](RecoveryError::is_corruption), heal: replace the data with a copy from
+    /// the peers.
     Fail(RecoveryError),
-    /// Stop at once, and heal from the peers. At this index, the hash of the store differed from that of a majority.
+    /// Stop at once, and heal from the peers. At this index, the hash of the store differed from
+    /// that of a majority.
     StoreDiverged(Index),
-    /// Stop at once, and heal from the peers. The log lacks entries that this server has acknowledged.
+    /// Stop at once, and heal from the peers. The log lacks entries that this server has
+    /// acknowledged.
     LostEntries {
         /// An index that this server has acknowledged, according to the leader.
         commit: Index,
         /// The last entry of the log.
         last: Index,
     },
-    /// Delete the quarantined corrupt files. This server has caught up, so they are no longer needed.
+    /// Delete the quarantined corrupt files. This server has caught up, so they are no longer
+    /// needed.
     Healed,
-    /// Delete these quarantine directories, which hold this server's data from before a [`RejoinPlan`]. The server has caught up with the same cluster again, so that data is no longer needed.
+    /// Delete these quarantine directories, which hold this server's data from before a
+    /// [`RejoinPlan`]. The server has caught up with the same cluster again, so that data is no
+    /// longer needed.
     Rejoined(Vec<String>),
-    /// Call [`guard`](super::lifecycle::startup::guard) before any later action. It writes a file that keeps etcd from starting in this data directory.
+    /// Call [`guard`](super::lifecycle::startup::guard) before any later action. It writes a file
+    /// that keeps etcd from starting in this data directory.
     WriteEtcdGuard,
-    /// End the process at once. Healing cannot complete, because the disk has no space for a new copy of the data beside the quarantined corrupt files.
+    /// End the process at once. Healing cannot complete, because the disk has no space for a new
+    /// copy of the data beside the quarantined corrupt files.
     NoSpaceToHeal,
-    /// End the process at once. The leader has sent data in this format, which only a later release supports.
+    /// End the process at once. The leader has sent data in this format, which only a later release
+    /// supports.
     UnknownFormat(StoreFormat),
     /// Log and count this event.
     Event(ReplicaEvent),
-    /// Pass this internal step to the simulator's invariant checks. Emitted only if [`ReplicaTuning::traces`](super::ReplicaTuning::traces) is set.
+    /// Pass this internal step to the simulator's invariant checks. Emitted only if
+    /// [`ReplicaTuning::traces`](super::ReplicaTuning::traces) is set.
     Trace(TraceStep),
 }
 
 /// The reason why a replica shuts itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShutdownReason {
-    /// This server was removed from its cluster. Its log may have entries that the cluster lacks, so it may only return as a new server.
+    /// This server was removed from its cluster. Its log may have entries that the cluster lacks,
+    /// so it may only return as a new server.
     Removed(AfterRemoval),
-    /// This server is fenced, because another cluster has replaced its own. The text explains this to the operator.
+    /// This server is fenced, because another cluster has replaced its own. The text explains this
+    /// to the operator.
     Fenced(String),
-    /// This server has restored data, and has now bootstrapped or discovered its cluster. The process restarts to enter it.
+    /// This server has restored data, and has now bootstrapped or discovered its cluster. The
+    /// process restarts to enter it.
     Bootstrapped(Box<BootstrappedCluster>),
-    /// This server has no entry, snapshot or vote, and abandons its cluster. The process restarts as a new server, which belongs to the given cluster, if any.
+    /// This server has no entry, snapshot or vote, and abandons its cluster. The process restarts
+    /// as a new server, which belongs to the given cluster, if any.
     RestartEmpty(Option<ClusterId>),
 }
 
@@ -147,9 +173,11 @@ pub enum AfterRemoval {
     Stop,
     /// Exit with success, and allow no server to start in this data directory again.
     StayOut,
-    /// Exit with a failure, so that the supervisor restarts the process. The cluster expects a server at this address.
+    /// Exit with a failure, so that the supervisor restarts the process. The cluster expects a
+    /// server at this address.
     Fail,
-    /// Restart and join the same cluster again. The server was removed only because it was unreachable for too long.
+    /// Restart and join the same cluster again. The server was removed only because it was
+    /// unreachable for too long.
     Rejoin(RejoinPlan),
 }
 
@@ -158,13 +186,15 @@ pub enum AfterRemoval {
 pub struct BootstrappedCluster {
     /// The id of the cluster.
     pub cluster: ClusterId,
-    /// The initial configuration, if this server is one of its voters and has the cluster's initial data.
+    /// The initial configuration, if this server is one of its voters and has the cluster's initial
+    /// data.
     pub initial_configuration: Option<Configuration>,
     /// The address of another member.
     pub seed: Option<String>,
 }
 
-/// Identifies a queue of disk writes. The writes of one queue are executed one after another; different queues run concurrently.
+/// Identifies a queue of disk writes. The writes of one queue are executed one after another;
+/// different queues run concurrently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskQueue {
     /// The log, and everything that must be written in order with it.
@@ -173,11 +203,13 @@ pub enum DiskQueue {
     Spare,
     /// The snapshot of this server's own store.
     Snapshot,
-    /// The end mark: a file that records how far the log reaches, so that recovery can detect a lost tail.
+    /// The end mark: a file that records how far the log reaches, so that recovery can detect a
+    /// lost tail.
     EndMark,
 }
 
-/// An internal step of the replica, traced for the simulator's invariant checks because no other action reveals it.
+/// An internal step of the replica, traced for the simulator's invariant checks because no other
+/// action reveals it.
 #[derive(Clone, Debug)]
 pub enum TraceStep {
     /// Raft has passed this state to the log writer.
@@ -190,7 +222,8 @@ pub enum TraceStep {
     Hashed(Index, StateHash, StateHash),
     /// A local snapshot begins, with a new view of the store.
     ViewOpened,
-    /// The local snapshot includes these key versions. The last page also carries the snapshot's first readable revision and its last revision.
+    /// The local snapshot includes these key versions. The last page also carries the snapshot's
+    /// first readable revision and its last revision.
     ViewPageRead(Vec<Version>, Option<(Revision, Revision)>),
     /// The replica creates a cluster with this first entry.
     Bootstrapping(HardState, Entry),
@@ -208,7 +241,8 @@ pub enum ReplicaEvent {
     },
     /// This leader stepped down on its own.
     SteppedDown(StepDownReason),
-    /// This leader transfers leadership, because its disk is slower than those of a majority and delays the writes.
+    /// This leader transfers leadership, because its disk is slower than those of a majority and
+    /// delays the writes.
     DiskOverloaded {
         /// The target of the transfer.
         successor: NodeId,
@@ -302,23 +336,31 @@ pub enum ReplicaEvent {
         /// The limit.
         max_memory_bytes: usize,
     },
-    /// This server, the only voter, has dropped the history before this revision in order to start within its memory limit.
+    /// This server, the only voter, has dropped the history before this revision in order to start
+    /// within its memory limit.
     HistoryDropped(Revision),
-    /// A client has requested a backup in an older format, which omits the prefix quotas that the store has.
+    /// A client has requested a backup in an older format, which omits the prefix quotas that the
+    /// store has.
     BackupLacksQuotas,
-    /// This server has begun to reject calls for the given reason, so that clients try another member. `None` means that it accepts calls again.
+    /// This server has begun to reject calls for the given reason, so that clients try another
+    /// member. `None` means that it accepts calls again.
     RejectsCalls(Option<NotReadyReason>),
-    /// This server has no leader, and has been unable to reach a majority for a call timeout or longer. Contains the names of the unreachable voters.
+    /// This server has no leader, and has been unable to reach a majority for a call timeout or
+    /// longer. Contains the names of the unreachable voters.
     NoMajority(Vec<String>),
     /// This server is in a special situation that the operator should be told about.
     AdviceNote(AdviceNote),
-    /// The disk has become slow: a durable write took this many ms. `None` means that it is fast again.
+    /// The disk has become slow: a durable write took this many ms. `None` means that it is fast
+    /// again.
     SlowDisk(Option<u64>),
-    /// The link to this peer has become slow: a round trip or a message took this many ms. `None` means that all links are fast again.
+    /// The link to this peer has become slow: a round trip or a message took this many ms. `None`
+    /// means that all links are fast again.
     SlowLink(Option<(u64, NodeId)>),
-    /// The clock of the named member is ahead of this server's by this many ms (behind, if negative). `None` means that the clocks agree again.
+    /// The clock of the named member is ahead of this server's by this many ms (behind, if
+    /// negative). `None` means that the clocks agree again.
     ClockSkew(String, Option<i64>),
-    /// A member responds over its peer link, but has not responded to gossip probes over UDP for a long time.
+    /// A member responds over its peer link, but has not responded to gossip probes over UDP for a
+    /// long time.
     UdpBlocked {
         /// The name of the member.
         name: String,
@@ -327,7 +369,8 @@ pub enum ReplicaEvent {
     },
     /// The free space for the log has changed to this level.
     LogSpace(LogSpace),
-    /// The server with this name is rejected, because its release is older than the previous release.
+    /// The server with this name is rejected, because its release is older than the previous
+    /// release.
     OutdatedPeer(String),
     /// A server cannot join, because its release does not support the cluster's data format.
     TooOld {
@@ -338,12 +381,15 @@ pub enum ReplicaEvent {
         /// The format that the cluster requires.
         required: StoreFormat,
     },
-    /// This leader has found that all members run the new release. The upgrade is not finalized, so a rollback is still possible.
+    /// This leader has found that all members run the new release. The upgrade is not finalized, so
+    /// a rollback is still possible.
     UpgradeNotFinalized {
-        /// The time after which the leader finalizes the upgrade, or `None` if an operator must do so.
+        /// The time after which the leader finalizes the upgrade, or `None` if an operator must do
+        /// so.
         after_ms: Option<u64>,
     },
-    /// This leader has proposed to raise the store to this format, which makes a rollback impossible.
+    /// This leader has proposed to raise the store to this format, which makes a rollback
+    /// impossible.
     FinalizingUpgrade(StoreFormat),
     /// Another live server has the same name as this server.
     DuplicateName {
@@ -370,7 +416,8 @@ pub enum ReplicaEvent {
     },
     /// A client of this server has requested a change of the member that has this id in etcd's API.
     ChangeRequested(MemberChangeKind, u64),
-    /// The server with this name tries to join at the address of a member that was removed through etcd's API.
+    /// The server with this name tries to join at the address of a member that was removed through
+    /// etcd's API.
     RemovedAddress(String),
     /// This leader does not admit a server.
     JoinRejected {
@@ -379,7 +426,8 @@ pub enum ReplicaEvent {
         /// The reason, in words.
         reason: String,
     },
-    /// This leader has a new address. It records no new addresses in the log until the member with this name responds or is removed.
+    /// This leader has a new address. It records no new addresses in the log until the member with
+    /// this name responds or is removed.
     AddressChangeBlocked(String),
     /// A learner has caught up, but is not promoted while a voter is lagging.
     PromotionBlocked {

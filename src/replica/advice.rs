@@ -1,9 +1,11 @@
-//! The troubleshooting advice that the log, `/readyz` and `mokv status` show. The texts name the flags that the server was started with: mökv's own, or etcd's.
+//! The troubleshooting advice that the log, `/readyz` and `mokv status` show. The texts name the
+//! flags that the server was started with: mökv's own, or etcd's.
 
 use super::failure::SPENT_FORCE_REMEDY;
 use super::wait_reason::ClusterWaitReason;
 
-/// The flag names and instructions to insert into advice. They differ between `mokv serve` and `mokv etcd`.
+/// The flag names and instructions to insert into advice. They differ between `mokv serve` and
+/// `mokv etcd`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlagNames {
     /// The flag that lists the seeds.
@@ -48,21 +50,28 @@ impl Default for FlagNames {
 /// A special situation of one server, which needs other advice than the usual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum AdviceNote {
-    /// `force-new-cluster` is still set but is ignored, because it has already been applied or rejected.
+    /// `force-new-cluster` is still set but is ignored, because it has already been applied or
+    /// rejected.
     ForceAlreadyUsed,
-    /// The server has a new, unconfirmed address, so its data directory may be a copy of a running member's.
+    /// The server has a new, unconfirmed address, so its data directory may be a copy of a running
+    /// member's.
     UnconfirmedAddress,
     /// The server has a new, unconfirmed address, and its cluster has removed it.
     Removed,
-    /// The server serves at a new address, and omits the client addresses of the members that it has not reached since.
+    /// The server serves at a new address, and omits the client addresses of the members that it
+    /// has not reached since.
     IncompleteAddressList,
-    /// The server advertises an address that its machine does not have, so its settings may predate a move.
+    /// The server advertises an address that its machine does not have, so its settings may predate
+    /// a move.
     ForeignAddress,
-    /// The server has `bootstrap` and no seeds, although its cluster has other members. After the loss of its disk, it would bootstrap an empty cluster.
+    /// The server has `bootstrap` and no seeds, although its cluster has other members. After the
+    /// loss of its disk, it would bootstrap an empty cluster.
     LeftoverBootstrap,
-    /// The server has the setting `non-voter`, but keeps its vote because too few voters would remain.
+    /// The server has the setting `non-voter`, but keeps its vote because too few voters would
+    /// remain.
     KeepsVote,
-    /// The server does not have the setting `non-voter`, but the member list has it as a learner that needs an explicit promotion.
+    /// The server does not have the setting `non-voter`, but the member list has it as a learner
+    /// that needs an explicit promotion.
     AwaitsPromotion,
 }
 
@@ -161,7 +170,9 @@ impl ClusterWaitReason {
                 "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
                  start the restored non-voter with --force-new-cluster"
             ),
-            ClusterWaitReason::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
+            ClusterWaitReason::NoBootstrap => {
+                format!("{to_join}; or make a new cluster: {to_create}")
+            }
             ClusterWaitReason::Leaderless(_)
             | ClusterWaitReason::ClusterFull(_)
             | ClusterWaitReason::Unadmitted(_)
@@ -210,7 +221,10 @@ impl ClusterWaitReason {
     }
 
     /// Returns the advice for a server that waits to bootstrap a cluster.
-    fn bootstrap_advice(&self, FlagNames { seeds, initial_members, name, .. }: &FlagNames) -> String {
+    fn bootstrap_advice(
+        &self,
+        FlagNames { seeds, initial_members, name, .. }: &FlagNames,
+    ) -> String {
         match self {
             ClusterWaitReason::TooFew { found, needed } => format!(
                 "{initial_members} needs {needed} servers, and {found} have met; start the others, and check {seeds}. A \

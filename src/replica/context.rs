@@ -1,4 +1,5 @@
-//! Bundles the state that all components of a replica use: the configuration, the leadership, Raft, the peers and the output queue.
+//! Bundles the state that all components of a replica use: the configuration, the leadership, Raft,
+//! the peers and the output queue.
 
 use super::config::ReplicaConfig;
 use super::output::ReplicaOutput;
@@ -9,7 +10,8 @@ use crate::types::{NodeId, Term};
 /// A term, and its leader if that is known.
 pub(crate) type LeaderEpoch = (Term, Option<NodeId>);
 
-/// The term and the leader that the replica last observed. Raft itself may be ahead of this until the next `advance`.
+/// The term and the leader that the replica last observed. Raft itself may be ahead of this until
+/// the next `advance`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeadershipView {
     /// This server.
@@ -40,7 +42,8 @@ impl LeadershipView {
     }
 }
 
-/// Borrows the fields of the replica that all its components share. A function that needs only a few of them takes those as parameters instead.
+/// Borrows the fields of the replica that all its components share. A function that needs only a
+/// few of them takes those as parameters instead.
 #[derive(Debug)]
 pub(crate) struct ReplicaContext<'a, R> {
     pub(crate) config: &'a ReplicaConfig,

@@ -22,7 +22,8 @@ pub(crate) const FENCED_REMEDY: &str = "To join the new cluster, run `mokv recov
     first. If that cluster is a mistake, stop all its members, run `mokv resume --data-dir DIR` here, \
     and start this member again";
 
-/// The reason why a request failed. Metrics use the variant's name in snake case, and peer messages use its number.
+/// The reason why a request failed. Metrics use the variant's name in snake case, and peer messages
+/// use its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
 pub enum RequestFailure {
@@ -40,12 +41,14 @@ pub enum RequestFailure {
     ShuttingDown = 6,
     /// The store has reached its memory limit or its quota. The write had no effect.
     MemoryFull = 8,
-    /// The committed log shows that the write can never be committed, so it had no effect. Peers never send this.
+    /// The committed log shows that the write can never be committed, so it had no effect. Peers
+    /// never send this.
     #[strum(serialize = "superseded")]
-ProposalDropped = 9,
+    ProposalDropped = 9,
 }
 
-/// The reason why a server is not ready. Peer messages use the variant's number, and clients get its name.
+/// The reason why a server is not ready. Peer messages use the variant's number, and clients get
+/// its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, IntoStaticStr, strum::FromRepr)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -79,7 +82,8 @@ pub enum NotReadyReason {
 }
 
 impl NotReadyReason {
-    /// Returns the failure for requests that are rejected because the server is not ready for this reason.
+    /// Returns the failure for requests that are rejected because the server is not ready for this
+    /// reason.
     pub(crate) fn failure(self) -> RequestFailure {
         match self {
             NotReadyReason::NotAdmitted => RequestFailure::NotJoined,

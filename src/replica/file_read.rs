@@ -1,7 +1,7 @@
 //! Defines the reads of files that a replica requests.
 
 use crate::raft::{LogRead, SnapshotRead};
-use crate::storage::{LogExtent, FileName};
+use crate::storage::{FileName, LogExtent};
 use crate::types::NodeId;
 
 /// A part of a file to read.
@@ -50,7 +50,8 @@ impl FileRead {
         self.offset == 0 && matches!(self.purpose, ReadPurpose::Chunk(_))
     }
 
-    /// Returns whether this read is part of a sequential pass over a whole file, from its start and without gaps. Only one file at a time is read that way.
+    /// Returns whether this read is part of a sequential pass over a whole file, from its start and
+    /// without gaps. Only one file at a time is read that way.
     #[must_use]
     pub fn is_sequential(&self) -> bool {
         matches!(self.purpose, ReadPurpose::Load)

@@ -1,4 +1,5 @@
-//! Measures the latencies of the disk and the links, detects pauses of this process, and reports what is slow.
+//! Measures the latencies of the disk and the links, detects pauses of this process, and reports
+//! what is slow.
 //!
 //! ```text
 //!   durable writes of the log ──┬──> Timing: the timeouts of Raft, gossip, links and calls
@@ -6,17 +7,19 @@
 //!   messages that arrive slowly ┴──> SlowComponents: the log, the status and the metrics
 //! ```
 //!
-//! A timer that fires late shows that this process was paused. That time is not held against any peer.
+//! A timer that fires late shows that this process was paused. That time is not held against any
+//! peer.
 //!
-//! One slow disk delays no write while its store runs ahead of it, by up to 8 MiB. `mokv_raft_applied_index` minus
-//! `mokv_raft_durable_index` is that distance in entries. A leader transfers leadership if its disk then delays the writes, or is
-//! the only full one. If all disks are slow together, as on shared storage, writes wait and reads go on.
+//! One slow disk delays no write while its store runs ahead of it, by up to 8 MiB.
+//! `mokv_raft_applied_index` minus `mokv_raft_durable_index` is that distance in entries. A leader
+//! transfers leadership if its disk then delays the writes, or is the only full one. If all disks
+//! are slow together, as on shared storage, writes wait and reads go on.
 
 use super::action::ReplicaEvent;
 use super::output::ReplicaOutput;
 use super::report::TrafficStats;
 use super::status::SlowComponents;
-use crate::types::{NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, NodeId};
 
 /// A timer that fires more than this late shows that the process was paused.
 const MAX_LATE_MS: u64 = 20;
@@ -28,7 +31,9 @@ const STALLED_DISK_MS: u64 = 1_000;
 const SLOW_LINK_MS: u64 = 250;
 /// The time for which a disk or link is reported as slow after a slow write or message.
 const SLOW_REPORT_MS: u64 = 30_000;
-/// A leader transfers leadership once the time in which its disk was the bottleneck exceeds the time in which it was not by this much. A burst of writes, or a snapshot on one of several equal disks, stays below this limit.
+/// A leader transfers leadership once the time in which its disk was the bottleneck exceeds the
+/// time in which it was not by this much. A burst of writes, or a snapshot on one of several equal
+/// disks, stays below this limit.
 const BOTTLENECK_MS: u64 = 2_000;
 /// The most time that one sample adds to, or subtracts from, `bottleneck_ms`.
 const MAX_SAMPLE_MS: u64 = 50;
@@ -46,7 +51,8 @@ pub(crate) struct LatencyMonitor {
     flush_began_ms: Option<u64>,
     /// The duration of the last completed durable write of the log.
     last_flush_ms: u64,
-    /// The time for which this leader's disk was the bottleneck of the cluster, minus the time for which it was not.
+    /// The time for which this leader's disk was the bottleneck of the cluster, minus the time for
+    /// which it was not.
     bottleneck_ms: u64,
     /// The time at which `bottleneck_ms` was last updated.
     sampled_ms: u64,
@@ -76,12 +82,14 @@ impl LatencyMonitor {
         self.traffic = traffic;
     }
 
-    /// Records the time by which the driver must call again. A later call shows that the process was paused.
+    /// Records the time by which the driver must call again. A later call shows that the process
+    /// was paused.
     pub(crate) fn expect_call(&mut self, due_ms: u64) {
         self.due_ms = Some(due_ms);
     }
 
-    /// Records a call by the driver. If the call is late, returns the time for which the process was paused.
+    /// Records a call by the driver. If the call is late, returns the time for which the process
+    /// was paused.
     pub(crate) fn record_call(&mut self, now_ms: u64) -> Option<u64> {
         self.now_ms = now_ms;
         let due_ms = self.due_ms.filter(|due_ms| now_ms > due_ms + MAX_LATE_MS)?;
@@ -95,7 +103,8 @@ impl LatencyMonitor {
         self.flush_began_ms = Some(self.now_ms);
     }
 
-    /// Handles the completion of a log write. If it was a durable write, its latency updates the timeouts.
+    /// Handles the completion of a log write. If it was a durable write, its latency updates the
+    /// timeouts.
     pub(crate) fn flushed(&mut self, timing: &mut AdaptiveTiming, now_ms: u64) {
         let Some(took_ms) = self.flush_age_ms(now_ms) else { return };
         self.flush_began_ms = None;
@@ -104,7 +113,8 @@ impl LatencyMonitor {
         self.last_flush_ms = took_ms;
     }
 
-    /// Records whether commits currently wait for this leader's disk. Returns true, and starts counting again, once they have mostly done so for `BOTTLENECK_MS`.
+    /// Records whether commits currently wait for this leader's disk. Returns true, and starts
+    /// counting again, once they have mostly done so for `BOTTLENECK_MS`.
     pub(crate) fn sample_bottleneck(
         &mut self,
         is_bottleneck: bool,
@@ -118,7 +128,8 @@ impl LatencyMonitor {
             return false;
         }
 
-        // Among equally slow disks, each is the last to finish for a few writes, so the limit grows with the disk latency.
+        // Among equally slow disks, each is the last to finish for a few writes, so the limit grows
+        // with the disk latency.
         self.bottleneck_ms += sample_ms;
         let is_lasting = self.bottleneck_ms >= BOTTLENECK_MS + timing.voting_ms();
         if is_lasting {
@@ -129,7 +140,9 @@ impl LatencyMonitor {
 
     /// Logs when the disk or a link becomes slow, or is fast again.
     pub(crate) fn report<R>(&mut self, output: &mut ReplicaOutput<R>, now_ms: u64) {
-        if let Some(age_ms) = self.flush_age_ms(now_ms).filter(|age_ms| *age_ms > self.last_flush_ms) {
+        if let Some(age_ms) =
+            self.flush_age_ms(now_ms).filter(|age_ms| *age_ms > self.last_flush_ms)
+        {
             self.record_disk_latency(age_ms, now_ms);
         }
 
@@ -146,7 +159,8 @@ impl LatencyMonitor {
         }
     }
 
-    /// Returns how long the durable write in flight has taken so far. Just after a pause of the process, the pause is excluded, because the write may have completed at its start.
+    /// Returns how long the durable write in flight has taken so far. Just after a pause of the
+    /// process, the pause is excluded, because the write may have completed at its start.
     fn flush_age_ms(&self, now_ms: u64) -> Option<u64> {
         let (paused_at_ms, resumed_at_ms) = self.pause_ms;
         let until_ms = if now_ms <= resumed_at_ms + MAX_LATE_MS { paused_at_ms } else { now_ms };
@@ -160,7 +174,8 @@ impl LatencyMonitor {
         }
     }
 
-    /// Records the duration of a round trip or a message, and marks the link as slow if it took too long.
+    /// Records the duration of a round trip or a message, and marks the link as slow if it took too
+    /// long.
     pub(crate) fn record_link_latency(&mut self, took_ms: u64, peer: NodeId, now_ms: u64) {
         if took_ms >= SLOW_LINK_MS {
             self.slow_components.link = Some((took_ms, peer));

@@ -1,9 +1,9 @@
 //! One server as a state machine: Raft, gossip, client requests, the log, the store and snapshots.
 //!
-//! `server/executor/driver.rs` passes each input to the replica, with the time: requests, messages of peers,
-//! datagrams, completed disk operations. Then it calls [`Replica::advance`] and executes the
-//! [`ReplicaAction`]s in order. A replica never waits, reads no clock and does no I/O. Production and the
-//! simulator run the same code.
+//! `server/executor/driver.rs` passes each input to the replica, with the time: requests, messages
+//! of peers, datagrams, completed disk operations. Then it calls [`Replica::advance`] and executes
+//! the [`ReplicaAction`]s in order. A replica never waits, reads no clock and does no I/O.
+//! Production and the simulator run the same code.
 //!
 //! ```text
 //!   requests ──> writes, reads ──> raft ──> Send, and the log: Write ──> disk
@@ -13,7 +13,8 @@
 //!   packet ────> gossip ──> joining, membership policy ──> raft
 //! ```
 //!
-//! Each module in the table imports only from its own row and the rows below. `tests/tidy` forbids import cycles.
+//! Each module in the table imports only from its own row and the rows below. `tests/tidy` forbids
+//! import cycles.
 //!
 //! | module | type | what it does |
 //! |---|---|---|
@@ -32,11 +33,12 @@
 //! | `log` | `LogWriter` | orders and groups the writes of the log |
 //! | `action`, `input`, `message`, `config`, `status`, `report`, `failure`, `file_read`, `seeds`, `wait_reason`, `advice` | | define the values that enter and leave a replica |
 //!
-//! The fields of a component are private to its module, and no component has access to the whole replica.
+//! The fields of a component are private to its module, and no component has access to the whole
+//! replica.
 //!
-//! The type parameter `R` is the caller's handle for a request. The replica returns it with the response.
+//! The type parameter `R` is the caller's handle for a request. The replica returns it with the
+//! response.
 
-pub mod lifecycle;
 mod action;
 mod advice;
 mod apply;
@@ -48,11 +50,12 @@ mod failure;
 mod file_read;
 mod flow;
 mod input;
+mod latency;
+pub mod lifecycle;
 mod log;
 mod message;
 mod node;
 mod output;
-mod latency;
 mod peers;
 mod report;
 mod requests;
@@ -60,28 +63,37 @@ mod seeds;
 mod status;
 mod wait_reason;
 
-pub use action::{ReplicaAction, ReplicaResponse, DiskQueue, ReplicaEvent, IntegrityEvent, TraceStep};
+pub use action::{
+    DiskQueue, IntegrityEvent, ReplicaAction, ReplicaEvent, ReplicaResponse, TraceStep,
+};
 pub use advice::{AdviceNote, FlagNames};
 pub use apply::FinalizeStatus;
 pub(crate) use capacity::BASE_BYTES;
 pub use config::{
-    BootstrapPolicy, ReplicaConfig, MAX_MEMBERS, MAX_WINDOW_BYTES, MembershipPolicy, AddressLocality, SnapshotPolicy,
-    CopyStatus, StartFacts, ReplicaTuning,
+    AddressLocality, BootstrapPolicy, CopyStatus, MAX_MEMBERS, MAX_WINDOW_BYTES, MembershipPolicy,
+    ReplicaConfig, ReplicaTuning, SnapshotPolicy, StartFacts,
 };
-pub use failure::{RequestFailure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, NotReadyReason};
+pub use failure::{LOST_MAJORITY_REMEDY, NotReadyReason, RequestFailure, SPENT_FORCE_REMEDY};
 pub use file_read::FileRead;
 pub use flow::{BackpressureReason, WriteKind};
 pub use input::ReplicaInput;
-pub use log::{PersistRequest, SnapshotRejection};
-pub use lifecycle::membership::reconfiguration::admission::LeaveError;
 pub use lifecycle::membership::foreign_members::ForeignMember;
 #[cfg(feature = "searches")]
-pub use lifecycle::membership::join::random as random_foundings;
-pub use lifecycle::membership::recovery::{MemberLog, RecoveryBlocker, RecoveryOrder, RecoveryPlan};
-pub use message::{MemberCondition, PeerMessage, PeerMessageError, ForwardedProposal, ProposalReceipt};
+pub use lifecycle::membership::join::random as random_bootstraps;
+pub use lifecycle::membership::reconfiguration::admission::LeaveError;
+pub use lifecycle::membership::recovery::{
+    MemberLog, RecoveryBlocker, RecoveryOrder, RecoveryPlan,
+};
+pub use log::{PersistRequest, SnapshotRejection};
+pub use message::{
+    ForwardedProposal, MemberCondition, PeerMessage, PeerMessageError, ProposalReceipt,
+};
 pub use node::Replica;
 pub use peers::MAX_SKEW_MS;
-pub use report::{LatencyBucket, DiskUse, MemberProgress, MemberStatusReport, TrafficStats};
+pub use report::{DiskUse, LatencyBucket, MemberProgress, MemberStatusReport, TrafficStats};
 pub use seeds::ResolvedSeeds;
-pub use status::{CapacityAlarms, CatchUpStage, StoreSummary, ServerRole, ServerView, SlowComponents, ReplicaStatus};
+pub use status::{
+    CapacityAlarms, CatchUpStage, ReplicaStatus, ServerRole, ServerView, SlowComponents,
+    StoreSummary,
+};
 pub use wait_reason::ClusterWaitReason;

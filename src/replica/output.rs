@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::error::Error;
 
-use super::action::{ReplicaAction, ReplicaResponse, ReplicaEvent, IntegrityEvent, TraceStep};
-use super::failure::{RequestFailure, NotReadyReason};
+use super::action::{IntegrityEvent, ReplicaAction, ReplicaEvent, ReplicaResponse, TraceStep};
+use super::failure::{NotReadyReason, RequestFailure};
 use super::message::PeerMessage;
 use crate::raft;
 use crate::store::ApplyOutcome;
@@ -16,7 +16,8 @@ const MAX_ACTIONS: usize = 4 << 10;
 /// The least interval between two log events about invalid peer messages.
 const BAD_MESSAGE_LOG_INTERVAL_MS: u64 = 1_000;
 
-/// The queues of actions and responses that the driver has not taken yet. `R` is the handle for the reply to a client.
+/// The queues of actions and responses that the driver has not taken yet. `R` is the handle for the
+/// reply to a client.
 #[derive(Debug)]
 pub(crate) struct ReplicaOutput<R> {
     actions: VecDeque<ReplicaAction>,

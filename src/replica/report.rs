@@ -31,7 +31,8 @@ pub struct TrafficStats {
     pub buckets: Vec<LatencyBucket>,
 }
 
-/// One bucket of a latency histogram: the calls that took longer than the previous bucket's limit, and at most `max_us`.
+/// One bucket of a latency histogram: the calls that took longer than the previous bucket's limit,
+/// and at most `max_us`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LatencyBucket {
     /// The upper limit of the bucket, in microseconds.
@@ -51,7 +52,8 @@ pub struct DiskUse {
     pub disk_bytes: u64,
     /// The free space of the filesystem.
     pub free_bytes: u64,
-    /// Set if the filesystem has free space, but no inode for a new file. This is used only for the status.
+    /// Set if the filesystem has free space, but no inode for a new file. This is used only for the
+    /// status.
     pub lacks_inodes: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The seeds: the configured addresses through which a server finds its cluster, after DNS resolution.
+//! The seeds: the configured addresses through which a server finds its cluster, after DNS
+//! resolution.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ pub struct ResolvedSeeds {
 }
 
 impl ResolvedSeeds {
-    /// Returns the state before the first lookup. It contains an empty placeholder name as unresolved, so that it is not mistaken for having no seeds.
+    /// Returns the state before the first lookup. It contains an empty placeholder name as
+    /// unresolved, so that it is not mistaken for having no seeds.
     #[must_use]
     pub fn pending() -> ResolvedSeeds {
         ResolvedSeeds { resolved: Vec::new(), unresolved: vec![String::new()] }
@@ -24,7 +26,8 @@ impl ResolvedSeeds {
         self.resolved.iter().flatten().collect()
     }
 
-    /// Returns whether each name is resolved, and all its IPv4 or all its IPv6 addresses pass `test`. One family is enough, because a server need not listen on both.
+    /// Returns whether each name is resolved, and all its IPv4 or all its IPv6 addresses pass
+    /// `test`. One family is enough, because a server need not listen on both.
     pub fn all_pass(&self, test: impl Fn(&str) -> bool) -> bool {
         self.unresolved.is_empty() && self.resolved.iter().all(|addrs| passes(addrs, &test))
     }
@@ -38,7 +41,8 @@ impl ResolvedSeeds {
     }
 }
 
-/// Returns whether all IPv4 addresses or all IPv6 addresses pass `test`. A family without addresses does not count.
+/// Returns whether all IPv4 addresses or all IPv6 addresses pass `test`. A family without addresses
+/// does not count.
 fn passes(addrs: &[String], test: impl Fn(&str) -> bool) -> bool {
     let (v6, v4): (Vec<_>, Vec<_>) = addrs.iter().partition(|addr| addr.starts_with('['));
     [v4, v6].iter().any(|family| !family.is_empty() && family.iter().all(|addr| test(addr)))

@@ -5,7 +5,8 @@ use strum::{AsRefStr, VariantArray};
 use super::failure::NotReadyReason;
 use crate::types::{ClusterId, Index, NodeId, Revision, Term};
 
-/// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics use the variant's name in lower case. A [`MemberStatusReport`](super::MemberStatusReport) uses its number.
+/// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics use the variant's
+/// name in lower case. A [`MemberStatusReport`](super::MemberStatusReport) uses its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
 pub enum ServerRole {
@@ -23,7 +24,8 @@ pub enum ServerRole {
     Removed = 5,
     /// Has restored a backup, and waits for a majority of the servers that its settings expect.
     Restored = 6,
-    /// Is a permanent learner, because of the setting `non-voter`. Reports to peers use `Learner` instead.
+    /// Is a permanent learner, because of the setting `non-voter`. Reports to peers use `Learner`
+    /// instead.
     #[strum(serialize = "non-voter")]
     NonVoter = 7,
 }
@@ -61,7 +63,8 @@ pub struct ReplicaStatus {
     pub last_index: Index,
     /// The last entry that the newest snapshot covers.
     pub snapshot_index: Index,
-    /// A summary of the store, or `None` while the store is being recovered: see [`has_caught_up`](super::Replica::has_caught_up).
+    /// A summary of the store, or `None` while the store is being recovered: see
+    /// [`has_caught_up`](super::Replica::has_caught_up).
     pub store_summary: Option<StoreSummary>,
     /// The reason why the replica is not ready.
     pub not_ready_reason: Option<NotReadyReason>,
@@ -139,7 +142,8 @@ impl CapacityAlarms {
         self.memory || self.disk
     }
 
-    /// Encodes the alarms for peers. The first byte is 1 for the memory alarm, or 2 if a quota is its cause.
+    /// Encodes the alarms for peers. The first byte is 1 for the memory alarm, or 2 if a quota is
+    /// its cause.
     pub(super) fn to_bytes(self) -> [u8; 2] {
         [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
     }

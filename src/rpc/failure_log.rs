@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-/// The most distinct causes that are logged in one interval. Any other cause is suppressed until an earlier one expires.
+/// The most distinct causes that are logged in one interval. Any other cause is suppressed until an
+/// earlier one expires.
 const MAX_CAUSES: usize = 8;
 
-/// Decides which failures to log: each cause when it first occurs, and then at most once per interval.
+/// Decides which failures to log: each cause when it first occurs, and then at most once per
+/// interval.
 #[derive(Debug)]
 pub(crate) struct FailureLogLimiter {
     interval: Duration,

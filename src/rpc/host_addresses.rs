@@ -1,6 +1,9 @@
-//! Keeps a server listening on every address to which its host name resolves, while those addresses change.
+//! Keeps a server listening on every address to which its host name resolves, while those addresses
+//! change.
 //!
-//! Each port is bound at one address at startup, and a failure there stops the server. The extra addresses come and go with DNS and the network. A failure to bind one of those is only logged and retried, because the server is still reachable at the first address.
+//! Each port is bound at one address at startup, and a failure there stops the server. The extra
+//! addresses come and go with DNS and the network. A failure to bind one of those is only logged
+//! and retried, because the server is still reachable at the first address.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::failure_log::FailureLogLimiter;
 
-/// The addresses to which the server's host name resolves, and on which it listens. Clones share them, also across threads.
+/// The addresses to which the server's host name resolves, and on which it listens. Clones share
+/// them, also across threads.
 ///
 /// The list is empty if the settings specify the listen addresses explicitly.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +35,8 @@ struct PublishedAddresses {
 }
 
 impl HostAddresses {
-    /// Replaces the addresses. Even if they are unchanged, each port then retries the addresses that it failed to bind.
+    /// Replaces the addresses. Even if they are unchanged, each port then retries the addresses
+    /// that it failed to bind.
     pub(crate) fn publish(&self, ips: Vec<IpAddr>) {
         let next = PublishedAddresses { ips, is_outdated: CancellationToken::new() };
         let previous = std::mem::replace(&mut *self.lock(), next);
@@ -43,7 +48,9 @@ impl HostAddresses {
         self.lock().ips.clone()
     }
 
-    /// Serves the port of `first` at all other published addresses, until the future is dropped. `open` binds one address, and returns a future that owns and serves the socket. This function works on any executor.
+    /// Serves the port of `first` at all other published addresses, until the future is dropped.
+    /// `open` binds one address, and returns a future that owns and serves the socket. This
+    /// function works on any executor.
     pub(crate) async fn serve_extra<F: Future<Output = ()>>(
         self,
         first: SocketAddr,
@@ -77,7 +84,8 @@ impl HostAddresses {
                 }
             }
 
-            // The sockets are polled here instead of in spawned tasks, so that dropping this future closes all of them immediately.
+            // The sockets are polled here instead of in spawned tasks, so that dropping this future
+            // closes all of them immediately.
             let serve_all = poll_fn(|cx| {
                 serving.retain(|_, socket| socket.as_mut().poll(cx).is_pending());
                 Poll::Pending

@@ -1,6 +1,7 @@
 //! Runs name lookups, which block for seconds when the name servers are down.
 //!
-//! Each lookup gets its own thread. On the small thread pool for disk I/O, blocked lookups would delay writes.
+//! Each lookup gets its own thread. On the small thread pool for disk I/O, blocked lookups would
+//! delay writes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -16,7 +17,8 @@ struct LookupPermit(&'static AtomicUsize);
 
 impl LookupPermit {
     fn acquire(running: &'static AtomicUsize) -> Option<LookupPermit> {
-        // The permit is created first, so that its `Drop` undoes the increment if the limit is reached.
+        // The permit is created first, so that its `Drop` undoes the increment if the limit is
+        // reached.
         let permit = LookupPermit(running);
         (running.fetch_add(1, Ordering::Relaxed) < MAX_LOOKUPS).then_some(permit)
     }
@@ -28,7 +30,8 @@ impl Drop for LookupPermit {
     }
 }
 
-/// Runs `lookup` on its own thread. Returns `None` if too many lookups are running, or no thread can be started.
+/// Runs `lookup` on its own thread. Returns `None` if too many lookups are running, or no thread
+/// can be started.
 pub(crate) async fn on_a_thread<T: Send + 'static>(
     lookup: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -57,7 +60,8 @@ mod tests {
     fn a_lookup_above_the_limit_is_rejected_until_another_ends() {
         static OF_THIS_TEST: AtomicUsize = AtomicUsize::new(0);
         let acquire = || LookupPermit::acquire(&OF_THIS_TEST);
-        let mut places: Vec<_> = (0..MAX_LOOKUPS).map(|_| acquire().expect("there is room")).collect();
+        let mut places: Vec<_> =
+            (0..MAX_LOOKUPS).map(|_| acquire().expect("there is room")).collect();
         assert!(acquire().is_none());
         assert!(acquire().is_none(), "a refused lookup takes no place");
         places.pop();

@@ -6,7 +6,9 @@
 //!         stream   a socket, with or without tls
 //! ```
 //!
-//! This module calls the rest of the server only through three traits: [`client_port::ServiceBackend`], [`client_port::CallObserver`] and [`peer::PeerEvents`]. It only transports messages, and never decides what a call means for the store.
+//! This module calls the rest of the server only through three traits:
+//! [`client_port::ServiceBackend`], [`client_port::CallObserver`] and [`peer::PeerEvents`]. It only
+//! transports messages, and never decides what a call means for the store.
 
 pub mod client_port;
 pub(crate) mod failure_log;

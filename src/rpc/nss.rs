@@ -1,8 +1,12 @@
 //! Resolves names in a statically linked program, without the system's NSS modules.
 //!
-//! glibc loads the NSS modules that `/etc/nsswitch.conf` lists. They bring a second C library into a static program, and some of them crash it. So glibc is restricted to `files_first` and `dns`, which are built in since 2.34. This file replaces the module `myhostname`, which resolves the machine's host name and `localhost`.
+//! glibc loads the NSS modules that `/etc/nsswitch.conf` lists. They bring a second C library into
+//! a static program, and some of them crash it. So glibc is restricted to `files_first` and `dns`,
+//! which are built in since 2.34. This file replaces the module `myhostname`, which resolves the
+//! machine's host name and `localhost`.
 //!
-//! In static builds, build.rs makes the linker redirect `getaddrinfo` to this file, which covers the lookups of all crates. Names that need any other module, such as mDNS, do not resolve.
+//! In static builds, build.rs makes the linker redirect `getaddrinfo` to this file, which covers
+//! the lookups of all crates. Names that need any other module, such as mDNS, do not resolve.
 #![allow(unsafe_code, reason = "the wrapped function belongs to a C library")]
 
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -18,7 +22,8 @@ use nix::net::if_::InterfaceFlags;
 const WITHOUT_NETWORK: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
-static ORDER: LazyLock<HostLookupOrder> = LazyLock::new(|| HostLookupOrder::parse(&read("/etc/nsswitch.conf")));
+static ORDER: LazyLock<HostLookupOrder> =
+    LazyLock::new(|| HostLookupOrder::parse(&read("/etc/nsswitch.conf")));
 
 unsafe extern "C" {
     fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
@@ -30,7 +35,8 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// Which sources `/etc/nsswitch.conf` lists before DNS: `files_first` (`/etc/hosts`) and `myhostname`.
+/// Which sources `/etc/nsswitch.conf` lists before DNS: `files_first` (`/etc/hosts`) and
+/// `myhostname`.
 #[derive(Debug, PartialEq, Eq)]
 struct HostLookupOrder {
     files_first: bool,
@@ -43,8 +49,12 @@ impl HostLookupOrder {
         let services = hosts.unwrap_or("files").split([' ', '\t', '[', ']']);
         let before_dns: Vec<&str> = services.take_while(|service| *service != "dns").collect();
         // `resolve` is systemd-resolved, which consults both sources before DNS.
-        let is_before_dns = |service| before_dns.contains(&service) || before_dns.contains(&"resolve");
-        HostLookupOrder { files_first: is_before_dns("files"), own_names_first: is_before_dns("myhostname") }
+        let is_before_dns =
+            |service| before_dns.contains(&service) || before_dns.contains(&"resolve");
+        HostLookupOrder {
+            files_first: is_before_dns("files"),
+            own_names_first: is_before_dns("myhostname"),
+        }
     }
 }
 
@@ -57,7 +67,8 @@ pub fn use_built_in_services() {
 #[allow(dead_code, reason = "only static builds call it")]
 fn restrict() {
     let hosts = if ORDER.files_first { c"files dns" } else { c"dns files" };
-    // `passwd` is restricted too, because the standard library looks up the user's home directory if `HOME` is unset.
+    // `passwd` is restricted too, because the standard library looks up the user's home directory
+    // if `HOME` is unset.
     for (database, services) in [(c"hosts", hosts), (c"passwd", c"files")] {
         // SAFETY: both arguments are C strings, and no other thread is making a lookup.
         let status = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
@@ -84,16 +95,20 @@ unsafe extern "C" fn __wrap_getaddrinfo(
     let own = own_addresses(&text, &rustix::system::uname().nodename().to_string_lossy());
 
     let mut status = EAI_NONAME;
-    // Skip glibc for one of this machine's own names, if the system resolves those before DNS and `/etc/hosts` does not override it. Otherwise a name server that is down would delay the lookup.
+    // Skip glibc for one of this machine's own names, if the system resolves those before DNS and
+    // `/etc/hosts` does not override it. Otherwise a name server that is down would delay the
+    // lookup.
     if own.is_empty() || !ORDER.own_names_first || is_listed(&text, &read("/etc/hosts")) {
-        // SAFETY: the arguments are passed on unchanged, and the caller guarantees that they are valid.
+        // SAFETY: the arguments are passed on unchanged, and the caller guarantees that they are
+        // valid.
         status = unsafe { __real_getaddrinfo(name, service, hints, result) };
         if status == 0 {
             return 0;
         }
     }
 
-    // Build the result by concatenating glibc's lists for each own address. That is allowed because glibc allocates each item separately, and `freeaddrinfo` frees them one by one.
+    // Build the result by concatenating glibc's lists for each own address. That is allowed because
+    // glibc allocates each item separately, and `freeaddrinfo` frees them one by one.
     let mut end = result;
     for ip in own {
         let ip = CString::new(ip.to_string()).expect("an address has no NUL");
@@ -121,7 +136,9 @@ fn own_addresses(name: &str, host_name: &str) -> Vec<IpAddr> {
     if name.is_empty() || name.parse::<IpAddr>().is_ok() || !name.eq_ignore_ascii_case(host_name) {
         return Vec::new();
     }
-    Some(interface_addresses()).filter(|addresses| !addresses.is_empty()).unwrap_or(WITHOUT_NETWORK.into())
+    Some(interface_addresses())
+        .filter(|addresses| !addresses.is_empty())
+        .unwrap_or(WITHOUT_NETWORK.into())
 }
 
 /// Returns the addresses at which other machines could reach this one, IPv4 first.
@@ -138,7 +155,8 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
 fn reachable(interface: InterfaceAddress) -> Option<IpAddr> {
     let address = interface.address.filter(|_| interface.flags.contains(InterfaceFlags::IFF_UP))?;
     let v4 = address.as_sockaddr_in().map(|addr| addr.ip().into());
-    let v6 = address.as_sockaddr_in6().map(|addr| addr.ip()).filter(|ip| !ip.is_unicast_link_local());
+    let v6 =
+        address.as_sockaddr_in6().map(|addr| addr.ip()).filter(|ip| !ip.is_unicast_link_local());
     v4.or(v6.map(IpAddr::V6)).filter(|ip| !ip.is_loopback())
 }
 
@@ -172,7 +190,11 @@ mod tests {
             ("hosts: files mdns4_minimal [NOTFOUND=return] dns myhostname", true, false),
             ("passwd: sss\nhosts: mymachines resolve[!UNAVAIL=return] dns", true, true),
         ] {
-            assert_eq!(HostLookupOrder::parse(nsswitch), HostLookupOrder { files_first, own_names_first }, "{nsswitch}");
+            assert_eq!(
+                HostLookupOrder::parse(nsswitch),
+                HostLookupOrder { files_first, own_names_first },
+                "{nsswitch}"
+            );
         }
     }
 

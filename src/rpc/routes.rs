@@ -1,4 +1,5 @@
-//! Queries the kernel's routing table. It does that by connecting a UDP socket, which selects a route but sends nothing.
+//! Queries the kernel's routing table. It does that by connecting a UDP socket, which selects a
+//! route but sends nothing.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -18,14 +19,17 @@ pub(crate) fn source_for(to: SocketAddr) -> Option<IpAddr> {
 
 /// Returns whether packets for `ip` stay on this machine.
 ///
-/// A successful `bind` does not prove that. With `ip_nonlocal_bind`, which setups with keepalived enable, any address can be bound.
+/// A successful `bind` does not prove that. With `ip_nonlocal_bind`, which setups with keepalived
+/// enable, any address can be bound.
 pub(crate) fn is_local(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let addr = SocketAddr::new(ip, ANY_PORT);
     match ip {
-        // Connect from `ip` to itself, which fails if `ip` is not local. The source is bound explicitly, because the kernel would not choose a secondary address by itself.
+        // Connect from `ip` to itself, which fails if `ip` is not local. The source is bound
+        // explicitly, because the kernel would not choose a secondary address by itself.
         IpAddr::V4(_) => UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect(addr)).is_ok(),
-        // IPv6 accepts any bound source, so that test does not work. But for a local destination, the kernel chooses that same address as the source (rule 1 of RFC 6724).
+        // IPv6 accepts any bound source, so that test does not work. But for a local destination,
+        // the kernel chooses that same address as the source (rule 1 of RFC 6724).
         IpAddr::V6(_) => ip.is_unspecified() || source_for(addr) == Some(ip),
     }
 }

@@ -1,6 +1,7 @@
 //! A socket with or without TLS, for both client and peer connections.
 //!
-//! The TLS handshake is not a separate step: the first reads and writes perform it. So the callers' limits and timeouts for idle and hostile connections cover the handshake too.
+//! The TLS handshake is not a separate step: the first reads and writes perform it. So the callers'
+//! limits and timeouts for idle and hostile connections cover the handshake too.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
@@ -19,10 +20,13 @@ use crate::runtime::StreamSocket;
 /// The first byte of a TLS connection. No plaintext protocol of this server begins with it.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The most bytes that one read takes from the socket without getting any application data from rustls. After that it yields, so that a stream of empty TLS records cannot monopolize the executor.
+/// The most bytes that one read takes from the socket without getting any application data from
+/// rustls. After that it yields, so that a stream of empty TLS records cannot monopolize the
+/// executor.
 const MAX_BYTES_WITHOUT_DATA: usize = 16 << 10;
 
-/// The buffer size for reading a TLS ClientHello. A hello with a post-quantum key share has about 1,500 bytes.
+/// The buffer size for reading a TLS ClientHello. A hello with a post-quantum key share has about
+/// 1,500 bytes.
 const HELLO_READ_BYTES: usize = 4 << 10;
 
 /// The most bytes that one read discards from a connection that this end has closed.
@@ -50,7 +54,8 @@ pub(crate) struct MaybeTlsStream {
 enum EncryptionState {
     Plaintext,
     Tls(Box<Connection>),
-    /// The listener accepts both TLS and plaintext, and the client's first byte decides which. Writes wait until then.
+    /// The listener accepts both TLS and plaintext, and the client's first byte decides which.
+    /// Writes wait until then.
     Undecided(Arc<AcceptConfigs>),
     /// The ClientHello has not fully arrived. Writes wait until it has.
     AwaitingHello(Box<Acceptor>, Arc<AcceptConfigs>),
@@ -58,7 +63,8 @@ enum EncryptionState {
     Closed,
 }
 
-/// Adapts the asynchronous socket to the `Read` and `Write` traits that rustls needs. `Pending` becomes `WouldBlock`.
+/// Adapts the asynchronous socket to the `Read` and `Write` traits that rustls needs. `Pending`
+/// becomes `WouldBlock`.
 struct TlsIo<'a, 'b> {
     socket: &'a mut StreamSocket,
     cx: &'a mut Context<'b>,
@@ -75,7 +81,11 @@ impl MaybeTlsStream {
     }
 
     /// Wraps a socket that a listener with `scheme` has accepted.
-    pub(super) fn accepted(socket: StreamSocket, scheme: ListenerScheme, tls: Option<&TlsContext>) -> MaybeTlsStream {
+    pub(super) fn accepted(
+        socket: StreamSocket,
+        scheme: ListenerScheme,
+        tls: Option<&TlsContext>,
+    ) -> MaybeTlsStream {
         let accept = || tls.expect("a listener with TLS has certificates").accept();
         let encryption = match scheme {
             ListenerScheme::Plaintext => EncryptionState::Plaintext,
@@ -93,7 +103,8 @@ impl MaybeTlsStream {
         &self.socket
     }
 
-    /// Returns the number of bytes read from the socket. That includes TLS records without application data, which cost CPU time too.
+    /// Returns the number of bytes read from the socket. That includes TLS records without
+    /// application data, which cost CPU time too.
     pub(super) fn received_bytes(&self) -> usize {
         self.received_bytes
     }
@@ -109,7 +120,9 @@ impl MaybeTlsStream {
         tls.peer_certificates()?.first()
     }
 
-    /// Reads into `out`. Returns 0 if the other end has closed the connection, even without TLS's `close_notify`. An attacker can therefore truncate the stream, so the caller must check that it got a complete message.
+    /// Reads into `out`. Returns 0 if the other end has closed the connection, even without TLS's
+    /// `close_notify`. An attacker can therefore truncate the stream, so the caller must check that
+    /// it got a complete message.
     pub(crate) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -142,7 +155,9 @@ impl MaybeTlsStream {
             EncryptionState::Tls(tls) => read_data(tls, &mut io, out),
             EncryptionState::Plaintext => io.read(out),
             EncryptionState::Closed => Ok(0),
-            EncryptionState::Undecided(_) | EncryptionState::AwaitingHello(..) => unreachable!("they end above"),
+            EncryptionState::Undecided(_) | EncryptionState::AwaitingHello(..) => {
+                unreachable!("they end above")
+            }
         };
         self.received_bytes += io.received_bytes;
         match read {
@@ -151,7 +166,8 @@ impl MaybeTlsStream {
         }
     }
 
-    /// Passes received bytes of the ClientHello to rustls. Once the hello is complete, creates the TLS connection, and passes it the remaining bytes.
+    /// Passes received bytes of the ClientHello to rustls. Once the hello is complete, creates the
+    /// TLS connection, and passes it the remaining bytes.
     fn receive_hello(&mut self, cx: &mut Context<'_>, mut received: &[u8]) -> io::Result<()> {
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
         while let EncryptionState::AwaitingHello(acceptor, configs) = &mut self.encryption
@@ -162,7 +178,8 @@ impl MaybeTlsStream {
                 None => {}
                 Some(Ok(tls)) => self.encryption = EncryptionState::Tls(Box::new(tls)),
                 Some(Err((error, mut alert))) => {
-                    // Ignore a failure to send the alert: the other end may have disconnected already.
+                    // Ignore a failure to send the alert: the other end may have disconnected
+                    // already.
                     let _ = alert.write_all(&mut io);
                     return Err(to_io_error(error));
                 }
@@ -187,7 +204,8 @@ impl MaybeTlsStream {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
-    /// Writes a prefix of the concatenated `parts`, which has at least one byte unless all are empty.
+    /// Writes a prefix of the concatenated `parts`, which has at least one byte unless all are
+    /// empty.
     pub(super) fn poll_write_vectored(
         &mut self,
         cx: &mut Context<'_>,
@@ -197,7 +215,9 @@ impl MaybeTlsStream {
             EncryptionState::Plaintext => {
                 return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
             }
-            EncryptionState::Undecided(_) | EncryptionState::AwaitingHello(..) => return Poll::Pending,
+            EncryptionState::Undecided(_) | EncryptionState::AwaitingHello(..) => {
+                return Poll::Pending;
+            }
             EncryptionState::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
             EncryptionState::Tls(tls) => tls,
         };
@@ -209,7 +229,8 @@ impl MaybeTlsStream {
             if written > 0 || parts.iter().all(|part| part.is_empty()) {
                 return Poll::Ready(Ok(written));
             }
-            // rustls's buffer is full. During the handshake it drains only after a read, so retrying here would spin.
+            // rustls's buffer is full. During the handshake it drains only after a read, so
+            // retrying here would spin.
             if flushed.is_pending() || tls.is_handshaking() {
                 return Poll::Pending;
             }
@@ -243,14 +264,18 @@ impl MaybeTlsStream {
         Pin::new(&mut self.socket).poll_close(cx)
     }
 
-    /// Shuts down the sending direction, and discards incoming data until the other end closes too. Closing a socket that still receives data resets the connection, and the other end could then lose the last response.
+    /// Shuts down the sending direction, and discards incoming data until the other end closes too.
+    /// Closing a socket that still receives data resets the connection, and the other end could
+    /// then lose the last response.
     pub(super) fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !matches!(self.encryption, EncryptionState::Closed) {
-            // Ignore an error: it means that the connection has ended, which the read below detects.
+            // Ignore an error: it means that the connection has ended, which the read below
+            // detects.
             let _ = self.poll_close(cx);
             self.encryption = EncryptionState::Closed;
         }
-        let discarded = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut [0; MAX_DISCARDED_BYTES]));
+        let discarded =
+            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut [0; MAX_DISCARDED_BYTES]));
         if !matches!(discarded, Ok(1..)) {
             return Poll::Ready(());
         }
@@ -274,7 +299,8 @@ impl MaybeTlsStream {
     }
 }
 
-/// Returns the address that identifies the other end of a connection, for limits per client. All addresses of an IPv6 /64 network count as one, and so do all Unix sockets.
+/// Returns the address that identifies the other end of a connection, for limits per client. All
+/// addresses of an IPv6 /64 network count as one, and so do all Unix sockets.
 pub(super) fn origin_of(remote: Option<SocketAddr>) -> IpAddr {
     match remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip().to_canonical()) {
         IpAddr::V4(addr) => addr.into(),
@@ -300,12 +326,14 @@ fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io
     loop {
         match tls.reader().read(out) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            // Treat this as a normal close: many programs close the socket without sending `close_notify`.
+            // Treat this as a normal close: many programs close the socket without sending
+            // `close_notify`.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
             read => return read,
         }
         if io.received_bytes >= MAX_BYTES_WITHOUT_DATA {
-            // Yield to other tasks, because the other end could send TLS records without data forever.
+            // Yield to other tasks, because the other end could send TLS records without data
+            // forever.
             io.cx.waker().wake_by_ref();
             return Err(ErrorKind::WouldBlock.into());
         }
@@ -317,7 +345,8 @@ fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io
     }
 }
 
-/// Makes rustls process the received records. If they are invalid, sends the alert to the other end.
+/// Makes rustls process the received records. If they are invalid, sends the alert to the other
+/// end.
 fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     let Err(error) = tls.process_new_packets() else { return Ok(()) };
     // Ignore a failure to send the alert: the other end may have disconnected already.
@@ -325,7 +354,8 @@ fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     Err(to_io_error(error))
 }
 
-/// Converts a TLS error to an I/O error whose message says how to fix it. A rejected certificate gets the kind `PermissionDenied`.
+/// Converts a TLS error to an I/O error whose message says how to fix it. A rejected certificate
+/// gets the kind `PermissionDenied`.
 fn to_io_error(error: rustls::Error) -> io::Error {
     match error {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {

@@ -1,7 +1,9 @@
 //! The epoll back end: tokio's sockets, timers and blocking threads, under a scheduler with
 //! priorities.
 //!
-//! tokio runs tasks in the order in which they are woken, so a heartbeat could wait behind thousands of connections. This module therefore keeps one run queue per priority. A single tokio task serves the queues in rounds, each until it is empty or has used up its time slices.
+//! tokio runs tasks in the order in which they are woken, so a heartbeat could wait behind
+//! thousands of connections. This module therefore keeps one run queue per priority. A single tokio
+//! task serves the queues in rounds, each until it is empty or has used up its time slices.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -29,7 +31,8 @@ thread_local! {
     static SLICE: Cell<Option<(TaskPriority, Instant)>> = const { Cell::new(None) };
 }
 
-/// Runs the tasks of one executor by priority. The queues are behind a lock because other threads can wake tasks too.
+/// Runs the tasks of one executor by priority. The queues are behind a lock because other threads
+/// can wake tasks too.
 #[derive(Default)]
 struct EpollScheduler(Mutex<RunQueues>);
 
@@ -44,7 +47,8 @@ pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
     let tokio = with_disk_threads().enable_all().build()?;
     let scheduler = Arc::new(EpollScheduler::default());
     SCHEDULER.set(Some(Arc::clone(&scheduler)));
-    // `unconstrained` disables tokio's cooperative budget, because the time slices already limit how long tasks run.
+    // `unconstrained` disables tokio's cooperative budget, because the time slices already limit
+    // how long tasks run.
     let scheduling = tokio.spawn(tokio::task::unconstrained(scheduler.run()));
     let panicked = async {
         let error = scheduling.await.expect_err("only a panic ends the scheduler");
@@ -98,7 +102,8 @@ impl EpollScheduler {
             }
 
             for priority in TaskPriority::ALL {
-                // Poll for I/O between slices. On a worker executor all tasks have the same priority, so its sockets would otherwise wait for a whole round.
+                // Poll for I/O between slices. On a worker executor all tasks have the same
+                // priority, so its sockets would otherwise wait for a whole round.
                 let mut slices = priority.shares() / SHARES_PER_SLICE;
                 while self.run_slice(priority) && slices > 1 {
                     slices -= 1;
@@ -123,7 +128,8 @@ impl EpollScheduler {
         .await
     }
 
-    /// Runs the tasks of one priority until their queue is empty or the time slice ends. Returns true if the slice has ended.
+    /// Runs the tasks of one priority until their queue is empty or the time slice ends. Returns
+    /// true if the slice has ended.
     fn run_slice(&self, priority: TaskPriority) -> bool {
         let next = || self.queues().runnable[priority as usize].pop_front();
         SLICE.set(Some((priority, Instant::now() + SLICE_TIME)));

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use nix::libc;
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
-use super::ring::{RingRequest, RingReactor};
+use super::ring::{RingReactor, RingRequest};
 use super::{private, unblock, uring};
 use crate::aligned::{ALIGN_BYTES, aligned_buffer};
 
@@ -19,9 +19,12 @@ const ZEROS_BYTES: usize = 4 << 20;
 /// The pause before a transfer is repeated after `EAGAIN` or `EINTR`.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
-/// A file that is open for direct I/O. Both back ends open it with the same flags, so writes are equally durable on both.
+/// A file that is open for direct I/O. Both back ends open it with the same flags, so writes are
+/// equally durable on both.
 ///
-/// The file is held under a shared `flock`. An io_uring write can still be in flight after its process was killed, but it keeps the file open. The lock is therefore released only once all writes have ended, and the next process can wait for that.
+/// The file is held under a shared `flock`. An io_uring write can still be in flight after its
+/// process was killed, but it keeps the file open. The lock is therefore released only once all
+/// writes have ended, and the next process can wait for that.
 pub(crate) struct DirectFile {
     file: Arc<fs::File>,
     /// The device and the inode.
@@ -29,7 +32,8 @@ pub(crate) struct DirectFile {
 }
 
 impl DirectFile {
-    /// The real `O_DSYNC` flag. rustix's `OFlags::DSYNC` has the value of `O_SYNC`, with which each write would also commit the filesystem's journal.
+    /// The real `O_DSYNC` flag. rustix's `OFlags::DSYNC` has the value of `O_SYNC`, with which each
+    /// write would also commit the filesystem's journal.
     pub(crate) const DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 
     /// Opens a file for reading and writing, with the additional `flags`.
@@ -64,7 +68,8 @@ impl DirectFile {
             match RingRequest::write(Arc::clone(&self.file), buffer.clone(), offset).await {
                 Ok(written) if written == padded_bytes => return Ok(()),
                 Err(error) if !is_transient(&error) => return Err(error),
-                // After a short or interrupted write, fall back to a blocking call. It either completes the write or returns the real error, such as a full disk.
+                // After a short or interrupted write, fall back to a blocking call. It either
+                // completes the write or returns the real error, such as a full disk.
                 _ => {}
             }
         }
@@ -85,7 +90,8 @@ impl DirectFile {
         unblock(move || read_into(buffer, &file, offset, len_bytes)).await
     }
 
-    /// Opens a file and reads from it like [`read_at`](DirectFile::read_at). It bypasses the page cache where possible, so that the bytes come from the device.
+    /// Opens a file and reads from it like [`read_at`](DirectFile::read_at). It bypasses the page
+    /// cache where possible, so that the bytes come from the device.
     pub(crate) async fn read_once(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
         let path = path.to_owned();
         let buffer = read_buffer(offset, len_bytes);
@@ -101,7 +107,9 @@ impl DirectFile {
     }
 }
 
-/// Submits this executor's queued writes to the kernel immediately. On io_uring they would otherwise wait until the executor is idle or its time slice ends. On epoll this does nothing, because writes are never queued.
+/// Submits this executor's queued writes to the kernel immediately. On io_uring they would
+/// otherwise wait until the executor is idle or its time slice ends. On epoll this does nothing,
+/// because writes are never queued.
 pub(crate) fn submit_writes() {
     uring::try_with_ring(RingReactor::submit_writes);
 }
@@ -117,7 +125,8 @@ fn write_whole(file: &impl FileExt, bytes: &[u8], offset: u64) -> io::Result<()>
     Ok(())
 }
 
-/// Repeats a blocking call while its error is transient. There is no retry limit: the server detects an endless retry as a hung disk.
+/// Repeats a blocking call while its error is transient. There is no retry limit: the server
+/// detects an endless retry as a hung disk.
 fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
@@ -131,15 +140,19 @@ fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
-/// Sets `O_DIRECT` and returns true, unless the kernel rejects it or requires an alignment above [`ALIGN_BYTES`].
+/// Sets `O_DIRECT` and returns true, unless the kernel rejects it or requires an alignment above
+/// [`ALIGN_BYTES`].
 fn enable_direct_io(file: &fs::File) -> bool {
-    // Kernels before Linux 6.1 report an alignment of 0. That is safe to accept, because their sectors are never larger than a page.
+    // Kernels before Linux 6.1 report an alignment of 0. That is safe to accept, because their
+    // sectors are never larger than a page.
     let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
-    let needed = status.map_or(0, |attributes| attributes.stx_dio_offset_align.max(attributes.stx_dio_mem_align));
+    let needed = status
+        .map_or(0, |attributes| attributes.stx_dio_offset_align.max(attributes.stx_dio_mem_align));
     needed as usize <= ALIGN_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok()
 }
 
-/// Returns an empty aligned buffer for a read. Call it on the executor rather than on a disk thread, so that the buffer is allocated and freed by the same thread.
+/// Returns an empty aligned buffer for a read. Call it on the executor rather than on a disk
+/// thread, so that the buffer is allocated and freed by the same thread.
 fn read_buffer(offset: u64, len_bytes: usize) -> BytesMut {
     aligned_buffer(aligned_span_bytes(offset, len_bytes))
 }
@@ -162,7 +175,8 @@ fn read_into(
     Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }
 
-/// Returns `parts`, padded with zeros, as one aligned buffer. A single part that is already aligned and padded is not copied.
+/// Returns `parts`, padded with zeros, as one aligned buffer. A single part that is already aligned
+/// and padded is not copied.
 fn write_buffer(parts: &[Bytes], padded_bytes: usize) -> Bytes {
     match parts {
         [] if padded_bytes <= ZEROS_BYTES => Bytes::from_static(&zeros()[..padded_bytes]),
@@ -181,7 +195,8 @@ fn write_buffer(parts: &[Bytes], padded_bytes: usize) -> Bytes {
     }
 }
 
-/// Returns [`ZEROS_BYTES`] aligned zeros. They use no memory, because the kernel backs the whole mapping with its shared zero page.
+/// Returns [`ZEROS_BYTES`] aligned zeros. They use no memory, because the kernel backs the whole
+/// mapping with its shared zero page.
 #[allow(unsafe_code, reason = "the allocator may return used memory, which it would have to fill")]
 fn zeros() -> &'static [u8] {
     static ZEROS: LazyLock<&[u8]> = LazyLock::new(|| {
@@ -207,7 +222,8 @@ mod tests {
     use crate::runtime::{IoBackend, block_on};
     use crate::skip;
 
-    /// A fake file that returns scripted results for the next writes, and records the bytes written so far.
+    /// A fake file that returns scripted results for the next writes, and records the bytes written
+    /// so far.
     struct ScriptedFile(RefCell<(Vec<rustix::io::Result<usize>>, String)>);
 
     impl FileExt for ScriptedFile {
@@ -263,7 +279,8 @@ mod tests {
     #[test]
     fn a_write_that_the_ring_ends_with_eagain_is_completed() {
         skip::unless!(skip::io_uring());
-        // An io_uring write to this non-blocking file fails with `EAGAIN`, while `pwrite` completes it.
+        // An io_uring write to this non-blocking file fails with `EAGAIN`, while `pwrite` completes
+        // it.
         let memory = fs::File::from(memfd_create("test", MemfdFlags::CLOEXEC).unwrap());
         fcntl_setfl(&memory, OFlags::NONBLOCK).unwrap();
         let file = DirectFile { file: Arc::new(memory), id: (0, 0) };
@@ -280,7 +297,8 @@ mod tests {
         let volume = skip::Volume::new(64 << 10);
         for io in [IoBackend::Auto, IoBackend::Epoll] {
             let write = async {
-                let file = DirectFile::open(&volume.path("file"), OFlags::CREATE | OFlags::TRUNC).await?;
+                let file =
+                    DirectFile::open(&volume.path("file"), OFlags::CREATE | OFlags::TRUNC).await?;
                 file.write(0, &[], 128 << 10).await
             };
             assert_eq!(

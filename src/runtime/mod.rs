@@ -7,7 +7,9 @@
 //!   files      direct writes through the ring    direct writes on a disk thread
 //! ```
 //!
-//! [`block_on`] makes the current thread an executor. Everything else in this module must be called on an executor, and uses that executor's back end. io_uring is the optimized back end. epoll is the fallback where io_uring is denied, as in a default container.
+//! [`block_on`] makes the current thread an executor. Everything else in this module must be called
+//! on an executor, and uses that executor's back end. io_uring is the optimized back end. epoll is
+//! the fallback where io_uring is denied, as in a default container.
 
 mod epoll;
 mod file;
@@ -28,14 +30,18 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 pub(crate) use file::{DirectFile, submit_writes};
-pub use net::{StreamAddress, DetachedSocket, StreamListener, StreamSocket, UdpSocket, bind_ip_socket};
+pub use net::{
+    DetachedSocket, StreamAddress, StreamListener, StreamSocket, UdpSocket, bind_ip_socket,
+};
 pub use task::AsyncTimer;
 pub(crate) use task::{
-    TaskPriority, TaskHandle, every, spawn, spawn_with_priority, unblock, yield_if_needed, yield_to_io,
+    TaskHandle, TaskPriority, every, spawn, spawn_with_priority, unblock, yield_if_needed,
+    yield_to_io,
 };
 pub(crate) use uring::probe as probe_uring;
 
-/// The number of threads per executor for blocking calls. There are several, so that syncing a snapshot does not delay a log write.
+/// The number of threads per executor for blocking calls. There are several, so that syncing a
+/// snapshot does not delay a log write.
 const DISK_THREADS: usize = 4;
 
 /// True once any thread of this process has been pinned to a core.
@@ -94,13 +100,16 @@ pub(crate) fn pin(core: usize) -> nix::Result<()> {
     Ok(())
 }
 
-/// Lets this thread run on all cores of the process. A new thread inherits the CPU affinity of its parent, which may be pinned to one core.
+/// Lets this thread run on all cores of the process. A new thread inherits the CPU affinity of its
+/// parent, which may be pinned to one core.
 pub(crate) fn unpin() {
-    // A seccomp filter may kill a process that sets its CPU affinity. Only make the call if an earlier `pin` has shown that it is allowed.
+    // A seccomp filter may kill a process that sets its CPU affinity. Only make the call if an
+    // earlier `pin` has shown that it is allowed.
     if !HAS_PINNED.load(Ordering::Relaxed) {
         return;
     }
-    let _ = sched_getaffinity(Pid::this()).and_then(|cores| sched_setaffinity(Pid::from_raw(0), &cores));
+    let _ = sched_getaffinity(Pid::this())
+        .and_then(|cores| sched_setaffinity(Pid::from_raw(0), &cores));
 }
 
 #[cfg(test)]

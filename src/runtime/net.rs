@@ -1,4 +1,5 @@
-//! Provides async TCP, Unix and UDP sockets. IP sockets are bound with `SO_REUSEPORT`, unless they are bound exclusively.
+//! Provides async TCP, Unix and UDP sockets. IP sockets are bound with `SO_REUSEPORT`, unless they
+//! are bound exclusively.
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
@@ -41,7 +42,8 @@ pub struct StreamListener {
 /// A connected TCP or Unix socket, registered with the current executor.
 pub struct StreamSocket(WatchedSocket);
 
-/// An accepted connection that is not yet registered with an executor, so it can move to another thread.
+/// An accepted connection that is not yet registered with an executor, so it can move to another
+/// thread.
 pub struct DetachedSocket(pub(super) socket2::Socket);
 
 /// A UDP socket, registered with the current executor.
@@ -82,7 +84,8 @@ impl StreamListener {
         let socket = match addr {
             StreamAddress::Ip(addr) => bind_ip_socket(*addr, Type::STREAM, true)?,
             StreamAddress::Unix(path) => {
-                let is_socket = fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+                let is_socket =
+                    fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
                 if is_socket && UnixStream::connect(path).is_err() {
                     fs::remove_file(path)?;
                 }
@@ -99,7 +102,9 @@ impl StreamListener {
     }
 
     fn listen(socket: socket2::Socket, mut addr: StreamAddress) -> io::Result<StreamListener> {
-        if let (StreamAddress::Ip(addr), Some(local)) = (&mut addr, socket.local_addr()?.as_socket()) {
+        if let (StreamAddress::Ip(addr), Some(local)) =
+            (&mut addr, socket.local_addr()?.as_socket())
+        {
             addr.set_port(local.port());
         }
         socket.listen(BACKLOG)?;
@@ -148,21 +153,26 @@ impl Drop for StreamListener {
 }
 
 impl StreamSocket {
-    pub(crate) async fn connect(addr: &StreamAddress, timeout: Duration) -> io::Result<StreamSocket> {
+    pub(crate) async fn connect(
+        addr: &StreamAddress,
+        timeout: Duration,
+    ) -> io::Result<StreamSocket> {
         let addr = match addr {
             StreamAddress::Ip(addr) => SockAddr::from(*addr),
             StreamAddress::Unix(path) => SockAddr::unix(path)?,
         };
 
         let socket = socket2::Socket::new(addr.domain(), Type::STREAM.nonblocking(), None)?;
-        // A TCP connect continues in the background (`EINPROGRESS`). A Unix socket connects at once, or fails if the listener's backlog is full.
+        // A TCP connect continues in the background (`EINPROGRESS`). A Unix socket connects at
+        // once, or fails if the listener's backlog is full.
         match socket.connect(&addr) {
             Err(error) if error.raw_os_error() != Some(EINPROGRESS) => return Err(error),
             _ => {}
         }
 
         let watched = WatchedSocket::new(socket)?;
-        // Once the socket is writable, it has either an error or a peer address. With neither, the connect is still in progress.
+        // Once the socket is writable, it has either an error or a peer address. With neither, the
+        // connect is still in progress.
         let connected = watched.call(IoDirection::Write, |socket| match socket.take_error()? {
             Some(error) => Err(error),
             None => socket.peer_addr().map_err(|error| match error.kind() {
@@ -174,14 +184,16 @@ impl StreamSocket {
         Ok(StreamSocket(watched))
     }
 
-    /// Disables Nagle's algorithm, and returns the peer's IP address. For a Unix socket, does nothing and returns `None`.
+    /// Disables Nagle's algorithm, and returns the peer's IP address. For a Unix socket, does
+    /// nothing and returns `None`.
     pub(crate) fn set_nodelay_and_get_peer(&self) -> io::Result<Option<SocketAddr>> {
         let socket = self.0.socket();
         let remote = socket.peer_addr()?.as_socket().map(canonical);
         remote.map_or(Ok(()), |_| socket.set_tcp_nodelay(true)).map(|()| remote)
     }
 
-    /// Enables TCP keepalive: the first probe is sent after `silence`, and later ones every `interval`.
+    /// Enables TCP keepalive: the first probe is sent after `silence`, and later ones every
+    /// `interval`.
     pub(crate) fn set_keepalive(&self, silence: Duration, interval: Duration) -> io::Result<()> {
         let keepalive = TcpKeepalive::new().with_time(silence).with_interval(interval);
         self.0.socket().set_tcp_keepalive(&keepalive)
@@ -189,7 +201,9 @@ impl StreamSocket {
 
     /// Waits for bytes and copies them to `out` without consuming them.
     pub(crate) async fn peek(&self, out: &mut [u8]) -> io::Result<usize> {
-        self.0.call(IoDirection::Read, |socket| Ok(recv(socket, &mut *out, RecvFlags::PEEK)?.0)).await
+        self.0
+            .call(IoDirection::Read, |socket| Ok(recv(socket, &mut *out, RecvFlags::PEEK)?.0))
+            .await
     }
 
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
@@ -217,7 +231,8 @@ impl AsyncRead for StreamSocket {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        // A read that does not fill `out` has drained the socket, so the next read must wait for readiness.
+        // A read that does not fill `out` has drained the socket, so the next read must wait for
+        // readiness.
         let short_read_lens = 1..out.len();
         self.0.poll_call(
             cx,
@@ -242,7 +257,8 @@ impl AsyncWrite for StreamSocket {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // For a single buffer, `send` is cheaper than `sendmsg`, for which the kernel copies a message header and the list of buffers.
+        // For a single buffer, `send` is cheaper than `sendmsg`, for which the kernel copies a
+        // message header and the list of buffers.
         let send = |socket: &socket2::Socket| match parts {
             [bytes] => socket.send_with_flags(bytes, MSG_NOSIGNAL),
             _ => socket.send_vectored_with_flags(parts, MSG_NOSIGNAL),
@@ -297,15 +313,21 @@ impl UdpSocket {
     }
 }
 
-/// Creates and binds an IP socket. An unspecified address binds both IPv4 and IPv6, if the kernel supports both. Several sockets may bind the same address if all of them set `is_shared`.
-pub fn bind_ip_socket(addr: SocketAddr, kind: Type, is_shared: bool) -> io::Result<socket2::Socket> {
+/// Creates and binds an IP socket. An unspecified address binds both IPv4 and IPv6, if the kernel
+/// supports both. Several sockets may bind the same address if all of them set `is_shared`.
+pub fn bind_ip_socket(
+    addr: SocketAddr,
+    kind: Type,
+    is_shared: bool,
+) -> io::Result<socket2::Socket> {
     let bind = |addr: SocketAddr| {
         let socket = socket2::Socket::new(Domain::for_address(addr), kind, None)?;
         if addr.is_ipv6() {
             socket.set_only_v6(false)?;
         }
         rustix::net::sockopt::set_socket_reuseport(&socket, is_shared)?;
-        // Without `SO_REUSEADDR`, the bind would fail for a minute while the connections of the port's previous user, such as etcd, are in TIME_WAIT.
+        // Without `SO_REUSEADDR`, the bind would fail for a minute while the connections of the
+        // port's previous user, such as etcd, are in TIME_WAIT.
         socket.set_reuse_address(kind == Type::STREAM)?;
         socket.bind(&addr.into()).map(|()| socket)
     };

@@ -15,11 +15,14 @@ use tokio::io::unix::AsyncFd;
 use super::ring::{RingRequest, RingTimer};
 use super::uring;
 
-/// The pause between write attempts on a full socket whose peer has shut down its sending side. Most kernels complete every poll on such a socket at once, with only `POLLRDHUP`, so without a pause the writer would spin.
+/// The pause between write attempts on a full socket whose peer has shut down its sending side.
+/// Most kernels complete every poll on such a socket at once, with only `POLLRDHUP`, so without a
+/// pause the writer would spin.
 const HALF_CLOSED_PAUSE: Duration = Duration::from_millis(10);
 const CLOSED_EVENTS: usize = (POLLRDHUP | POLLHUP | POLLERR) as usize;
 
-/// A non-blocking socket that is registered with the executor. Only one task at a time may wait to read, and one to write.
+/// A non-blocking socket that is registered with the executor. Only one task at a time may wait to
+/// read, and one to write.
 pub(super) enum WatchedSocket {
     /// On io_uring: the wait state for reading and for writing, and the socket.
     Uring([RefCell<ReadinessWait>; 2], Socket),
@@ -31,14 +34,16 @@ pub(super) enum WatchedSocket {
 pub(super) enum ReadinessWait {
     Request(RingRequest),
     Pause(RingTimer),
-    /// The multishot poll for reads is still active, but the socket may have more data, so the next read need not wait for it.
+    /// The multishot poll for reads is still active, but the socket may have more data, so the next
+    /// read need not wait for it.
     Armed(RingRequest),
     #[default]
     None,
 }
 
 impl ReadinessWait {
-    /// Completes when the socket call should be tried again. If the socket has an error, that call returns it.
+    /// Completes when the socket call should be tried again. If the socket has an error, that call
+    /// returns it.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self {
             ReadinessWait::Armed(_) | ReadinessWait::None => Poll::Ready(()),
@@ -49,7 +54,8 @@ impl ReadinessWait {
                     self.poll(cx)
                 }
                 Ok(events) if events & CLOSED_EVENTS == 0 => Poll::Ready(()),
-                // A close or an error is reported only once, and the next read may return data instead. Drop the request, so that a later wait polls again and sees the event.
+                // A close or an error is reported only once, and the next read may return data
+                // instead. Drop the request, so that a later wait polls again and sees the event.
                 _ => {
                     *self = ReadinessWait::None;
                     Poll::Ready(())
@@ -58,14 +64,24 @@ impl ReadinessWait {
         }
     }
 
-    /// Returns the wait state that follows a socket call. `must_wait` is true if another call would block now.
+    /// Returns the wait state that follows a socket call. `must_wait` is true if another call would
+    /// block now.
     fn next(self, must_wait: bool, socket: &Socket, direction: IoDirection) -> ReadinessWait {
         match (self, direction) {
-            (ReadinessWait::Request(request) | ReadinessWait::Armed(request), IoDirection::Read) if !request.has_ended() => {
-                if must_wait { ReadinessWait::Request(request) } else { ReadinessWait::Armed(request) }
+            (
+                ReadinessWait::Request(request) | ReadinessWait::Armed(request),
+                IoDirection::Read,
+            ) if !request.has_ended() => {
+                if must_wait {
+                    ReadinessWait::Request(request)
+                } else {
+                    ReadinessWait::Armed(request)
+                }
             }
             _ if !must_wait => ReadinessWait::None,
-            (_, IoDirection::Read) => ReadinessWait::Request(RingRequest::multishot_readable(socket.as_fd())),
+            (_, IoDirection::Read) => {
+                ReadinessWait::Request(RingRequest::multishot_readable(socket.as_fd()))
+            }
             (_, IoDirection::Write) => {
                 ReadinessWait::Request(RingRequest::readiness(socket.as_fd(), PollFlags::POLLOUT))
             }
@@ -97,9 +113,11 @@ impl WatchedSocket {
         }
     }
 
-    /// Repeats `call` whenever the socket is ready, until it returns something other than `WouldBlock`.
+    /// Repeats `call` whenever the socket is ready, until it returns something other than
+    /// `WouldBlock`.
     ///
-    /// `is_drained` returns true for a result which implies that the next call would block, such as a short read. The next call then waits for readiness first, which saves a system call.
+    /// `is_drained` returns true for a result which implies that the next call would block, such as
+    /// a short read. The next call then waits for readiness first, which saves a system call.
     pub(super) fn poll_call<T>(
         &self,
         cx: &mut Context<'_>,
@@ -108,7 +126,8 @@ impl WatchedSocket {
         is_drained: impl Fn(&T) -> bool,
     ) -> Poll<io::Result<T>> {
         let would_block = |error: &io::Error| error.kind() == ErrorKind::WouldBlock;
-        let must_wait = |result: &io::Result<T>| result.as_ref().map_or_else(would_block, &is_drained);
+        let must_wait =
+            |result: &io::Result<T>| result.as_ref().map_or_else(would_block, &is_drained);
 
         loop {
             let result = match self {
@@ -138,7 +157,8 @@ impl WatchedSocket {
         }
     }
 
-    /// Repeats `call` whenever the socket is ready, until it returns something other than `WouldBlock`.
+    /// Repeats `call` whenever the socket is ready, until it returns something other than
+    /// `WouldBlock`.
     pub(super) async fn call<T>(
         &self,
         direction: IoDirection,
@@ -169,7 +189,8 @@ mod tests {
             peer.shutdown(Shutdown::Write).unwrap();
             // Ask for `POLLRDHUP` explicitly, because some kernels report the shutdown only then.
             let events = PollFlags::from_bits_retain(POLLRDHUP) | PollFlags::POLLOUT;
-            let mut wait = ReadinessWait::Request(RingRequest::readiness(watched.socket().as_fd(), events));
+            let mut wait =
+                ReadinessWait::Request(RingRequest::readiness(watched.socket().as_fd(), events));
             let began = Instant::now();
             std::future::poll_fn(|cx| wait.poll(cx)).await;
             assert!(began.elapsed() >= HALF_CLOSED_PAUSE);

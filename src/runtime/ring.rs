@@ -1,6 +1,10 @@
-//! Drives the io_uring instance and the timers of one executor. In each iteration of the event loop, a single system call submits all queued requests and sleeps.
+//! Drives the io_uring instance and the timers of one executor. In each iteration of the event
+//! loop, a single system call submits all queued requests and sleeps.
 //!
-//! The kernel counts a sleep in the ring as iowait and I/O pressure while any request is pending, and socket polls always are. An idle server would thus look busy with I/O. Only waiting for a disk write should count, so other sleeps set the flag `NO_IOWAIT`, or use `ppoll` on kernels without that flag.
+//! The kernel counts a sleep in the ring as iowait and I/O pressure while any request is pending,
+//! and socket polls always are. An idle server would thus look busy with I/O. Only waiting for a
+//! disk write should count, so other sleeps set the flag `NO_IOWAIT`, or use `ppoll` on kernels
+//! without that flag.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -21,11 +25,13 @@ use slab::Slab;
 
 use super::uring::{try_with_ring, with_ring};
 
-/// The size of the submission queue, and so the most requests that one system call submits. If the completion queue overflows, the kernel buffers the excess.
+/// The size of the submission queue, and so the most requests that one system call submits. If the
+/// completion queue overflows, the kernel buffers the excess.
 const SUBMISSION_QUEUE_ENTRIES: u32 = 256;
 /// The `user_data` of requests whose completions are ignored, such as cancellations.
 const IGNORED_USER_DATA: u64 = u64::MAX;
-/// How long a lazy timer may be late while it waits for something else to wake the executor. Heartbeats normally wake it sooner.
+/// How long a lazy timer may be late while it waits for something else to wake the executor.
+/// Heartbeats normally wake it sooner.
 const LAZY_TIMER_SLACK: Duration = Duration::from_millis(60);
 
 pub(super) struct RingReactor {
@@ -34,21 +40,25 @@ pub(super) struct RingReactor {
     requests: Slab<RingRequestState>,
     /// The number of writes in flight.
     write_count: usize,
-    /// A write has been queued since the last poll of the ring, and may not have been submitted to the kernel yet.
+    /// A write has been queued since the last poll of the ring, and may not have been submitted to
+    /// the kernel yet.
     has_new_write: bool,
-    /// The pending timers by deadline and sequence number: precise ones at index 0, lazy ones at index 1.
+    /// The pending timers by deadline and sequence number: precise ones at index 0, lazy ones at
+    /// index 1.
     timers: [BTreeMap<(Instant, u64), Waker>; 2],
     started_timer_count: u64,
 }
 
-/// The optional io_uring features of the running kernel. They are probed, because distributions backport them and the kernel version is no reliable guide.
+/// The optional io_uring features of the running kernel. They are probed, because distributions
+/// backport them and the kernel version is no reliable guide.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RingFeatures {
     /// `io_uring_enter` accepts a timeout (Linux 5.11).
     pub(super) timeout: bool,
     /// `io_uring_enter` accepts the flag `NO_IOWAIT` (Linux 6.15).
     pub(super) no_iowait: bool,
-    /// Multishot polls, which report readiness repeatedly, are reliable (Linux 6.1). Earlier kernels lose events when wake-ups race.
+    /// Multishot polls, which report readiness repeatedly, are reliable (Linux 6.1). Earlier
+    /// kernels lose events when wake-ups race.
     pub(super) multishot: bool,
     /// The kernel can post a completion without interrupting the thread (Linux 5.19).
     pub(super) coop_taskrun: bool,
@@ -60,26 +70,31 @@ struct RingRequestState {
     /// `None` once the request was dropped.
     waker: Option<Waker>,
     result: Option<i32>,
-    /// The poll events that a multishot request has reported since its future last returned `Ready`.
+    /// The poll events that a multishot request has reported since its future last returned
+    /// `Ready`.
     events: i32,
-    /// The file and the buffer of a write. They must stay alive until the write completes, because the kernel uses them.
+    /// The file and the buffer of a write. They must stay alive until the write completes, because
+    /// the kernel uses them.
     write_resources: Option<Box<dyn Any>>,
 }
 
 /// A future for one io_uring request. Dropping it cancels the request.
 pub(super) struct RingRequest(usize);
 
-/// A timer with microsecond resolution. It fires only after the executor has polled for I/O, so a timeout never overtakes a message that has already arrived.
+/// A timer with microsecond resolution. It fires only after the executor has polled for I/O, so a
+/// timeout never overtakes a message that has already arrived.
 pub struct RingTimer {
     at: Instant,
     is_lazy: bool,
-    /// The sequence number that distinguishes timers with the same deadline. It is assigned by the first poll.
+    /// The sequence number that distinguishes timers with the same deadline. It is assigned by the
+    /// first poll.
     number: Option<u64>,
 }
 
 impl RingFeatures {
     pub(super) fn detect() -> io::Result<RingFeatures> {
-        // The kernel has no feature bits for these setup flags, but it rejects flags that it does not support. So try them, from the newest to the oldest.
+        // The kernel has no feature bits for these setup flags, but it rejects flags that it does
+        // not support. So try them, from the newest to the oldest.
         let with = |coop, defer| set_up(1, coop, defer).map(|ring| (ring, coop, defer));
         let (ring, coop_taskrun, defer_taskrun) =
             with(true, true).or_else(|_| with(true, false)).or_else(|_| with(false, false))?;
@@ -99,7 +114,8 @@ impl RingFeatures {
 
 impl RingReactor {
     pub(super) fn new(features: RingFeatures) -> io::Result<RingReactor> {
-        // Deferred completions are processed only within `io_uring_enter`, so do not defer them if the thread may sleep in `ppoll` instead.
+        // Deferred completions are processed only within `io_uring_enter`, so do not defer them if
+        // the thread may sleep in `ppoll` instead.
         let defers = features.defer_taskrun && features.timeout && features.no_iowait;
         let ring = set_up(SUBMISSION_QUEUE_ENTRIES, features.coop_taskrun, defers)?;
         let (requests, timers) = Default::default();
@@ -114,11 +130,13 @@ impl RingReactor {
         })
     }
 
-    /// Submits the queued requests and, if `may_sleep`, waits for a completion or the next timer. Adds the wakers of completed requests and expired timers to `woken`.
+    /// Submits the queued requests and, if `may_sleep`, waits for a completion or the next timer.
+    /// Adds the wakers of completed requests and expired timers to `woken`.
     pub(super) fn submit_and_poll(&mut self, may_sleep: bool, woken: &mut Vec<Waker>) {
         self.has_new_write = false;
 
-        let [precise, lazy] = self.timers.each_ref().map(|timers| Some(timers.first_key_value()?.0.0));
+        let [precise, lazy] =
+            self.timers.each_ref().map(|timers| Some(timers.first_key_value()?.0.0));
         let next = precise.into_iter().chain(lazy.map(|at| at + LAZY_TIMER_SLACK)).min();
         match next.map(|at| at.saturating_duration_since(Instant::now())) {
             _ if !may_sleep => expect_entered(self.ring.submit()),
@@ -127,14 +145,18 @@ impl RingReactor {
             timeout => self.sleep_in_poll(timeout),
         }
 
-        // Read the clock before collecting the completions. A timer that expires after this point must wait for the next poll, so that it cannot overtake I/O that was ready first.
+        // Read the clock before collecting the completions. A timer that expires after this point
+        // must wait for the next poll, so that it cannot overtake I/O that was ready first.
         let now = Instant::now();
         self.reap_completions(woken);
 
-        // The kernel posts only a limited number of completions per call. Fetch them all, because a heartbeat may be among the remaining ones.
+        // The kernel posts only a limited number of completions per call. Fetch them all, because a
+        // heartbeat may be among the remaining ones.
         while self.has_pending_completions() {
             expect_entered(self.ring.submit());
-            // The kernel's "more work" flag can be stale: another core sets it after queuing work that may be done by then. It then stays set until the next completion, so stop here instead of spinning.
+            // The kernel's "more work" flag can be stale: another core sets it after queuing work
+            // that may be done by then. It then stays set until the next completion, so stop here
+            // instead of spinning.
             if self.ring.completion().is_empty() {
                 break;
             }
@@ -158,8 +180,11 @@ impl RingReactor {
         flags.set(EnterFlags::NO_IOWAIT, self.write_count == 0);
         let timeout = timeout.map(Timespec::from);
         let count = self.ring.submission().len() as u32;
-        let args = timeout.as_ref().map_or(SubmitArgs::new(), |timespec| SubmitArgs::new().timespec(timespec));
-        // SAFETY: `SubmitArgs` has the layout that `EXT_ARG` announces, and its timeout outlives the call.
+        let args = timeout
+            .as_ref()
+            .map_or(SubmitArgs::new(), |timespec| SubmitArgs::new().timespec(timespec));
+        // SAFETY: `SubmitArgs` has the layout that `EXT_ARG` announces, and its timeout outlives
+        // the call.
         expect_entered(unsafe { self.ring.submitter().enter(count, 1, flags.bits(), Some(&args)) });
     }
 
@@ -177,14 +202,16 @@ impl RingReactor {
         }
     }
 
-    /// Returns whether the kernel has completions that it has not yet posted to the completion queue.
+    /// Returns whether the kernel has completions that it has not yet posted to the completion
+    /// queue.
     fn has_pending_completions(&mut self) -> bool {
         let queue = self.ring.submission();
         queue.taskrun() || queue.cq_overflow()
     }
 
     fn reap_completions(&mut self, woken: &mut Vec<Waker>) {
-        for completion in self.ring.completion().filter(|cqe| cqe.user_data() != IGNORED_USER_DATA) {
+        for completion in self.ring.completion().filter(|cqe| cqe.user_data() != IGNORED_USER_DATA)
+        {
             let key = completion.user_data() as usize;
             let request = &mut self.requests[key];
             if cqueue::more(completion.flags()) {
@@ -203,14 +230,16 @@ impl RingReactor {
         }
     }
 
-    /// Flushes the submission queue if it is full. The executor queues one more request just before it sleeps, and a flush at that point could wake tasks.
+    /// Flushes the submission queue if it is full. The executor queues one more request just before
+    /// it sleeps, and a flush at that point could wake tasks.
     pub(super) fn ensure_submission_space(&mut self) {
         if self.ring.submission().is_full() {
             self.flush();
         }
     }
 
-    /// Submits the queued requests if they include a write. Their completions are collected by the next poll of the ring.
+    /// Submits the queued requests if they include a write. Their completions are collected by the
+    /// next poll of the ring.
     pub(super) fn submit_writes(&mut self) {
         if mem::take(&mut self.has_new_write) {
             expect_entered(self.ring.submit());
@@ -221,7 +250,8 @@ impl RingReactor {
     pub(super) fn flush(&mut self) {
         while !self.ring.submission().is_empty() {
             expect_entered(self.ring.submit());
-            // Collect completions too, because old kernels accept no requests while the completion queue is overflowing.
+            // Collect completions too, because old kernels accept no requests while the completion
+            // queue is overflowing.
             let mut woken = Vec::new();
             self.reap_completions(&mut woken);
             woken.into_iter().for_each(Waker::wake);
@@ -241,13 +271,22 @@ impl RingReactor {
     /// # Safety
     /// `entry` must point only to memory that `write_resources` owns.
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
-    unsafe fn start(&mut self, entry: squeue::Entry, write_resources: Option<Box<dyn Any>>) -> RingRequest {
+    unsafe fn start(
+        &mut self,
+        entry: squeue::Entry,
+        write_resources: Option<Box<dyn Any>>,
+    ) -> RingRequest {
         if write_resources.is_some() {
             self.write_count += 1;
             self.has_new_write = true;
         }
 
-        let state = RingRequestState { waker: Some(Waker::noop().clone()), result: None, events: 0, write_resources };
+        let state = RingRequestState {
+            waker: Some(Waker::noop().clone()),
+            result: None,
+            events: 0,
+            write_resources,
+        };
         let key = self.requests.insert(state);
         // SAFETY: `write_resources` is dropped only after the completion.
         unsafe { self.push(&entry.user_data(key as u64)) };
@@ -257,7 +296,8 @@ impl RingReactor {
 
 impl Drop for RingReactor {
     fn drop(&mut self) {
-        // Leak the buffers of unfinished requests. The kernel cancels them asynchronously after the ring is closed, and may still access them.
+        // Leak the buffers of unfinished requests. The kernel cancels them asynchronously after the
+        // ring is closed, and may still access them.
         self.requests.drain().filter(|request| request.result.is_none()).for_each(mem::forget);
     }
 }
@@ -272,7 +312,8 @@ fn set_up(entries: u32, coop_taskrun: bool, defer_taskrun: bool) -> io::Result<I
     builder.build(entries)
 }
 
-/// Panics if a system call on the ring has failed, unless the error is transient and the next poll can retry.
+/// Panics if a system call on the ring has failed, unless the error is transient and the next poll
+/// can retry.
 fn expect_entered(result: io::Result<usize>) {
     let Err(error) = result else { return };
     let is_transient = matches!(
@@ -291,7 +332,8 @@ impl RingRequest {
         with_ring(|ring| unsafe { ring.start(entry, None) })
     }
 
-    /// Returns a poll request that is ready each time `fd` has new data, until it [has ended](RingRequest::has_ended). Without multishot support, it ends after the first event.
+    /// Returns a poll request that is ready each time `fd` has new data, until it [has
+    /// ended](RingRequest::has_ended). Without multishot support, it ends after the first event.
     pub(super) fn multishot_readable(fd: BorrowedFd<'_>) -> RingRequest {
         let entry = opcode::PollAdd::new(Fd(fd.as_raw_fd()), (POLLIN | POLLRDHUP) as u32);
         // SAFETY: the request points to no memory.
@@ -306,7 +348,8 @@ impl RingRequest {
     pub(super) fn write(file: Arc<fs::File>, buffer: Bytes, offset: u64) -> RingRequest {
         let len = u32::try_from(buffer.len()).expect("a write has less than 4 GiB");
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), buffer.as_ptr(), len).offset(offset);
-        // SAFETY: the ring keeps `buffer` until the completion, and moving a `Bytes` does not move its data.
+        // SAFETY: the ring keeps `buffer` until the completion, and moving a `Bytes` does not move
+        // its data.
         with_ring(|ring| unsafe { ring.start(entry.build(), Some(Box::new((file, buffer)))) })
     }
 }
@@ -320,7 +363,9 @@ impl Future for RingRequest {
                 let error = |_| io::Error::from_raw_os_error(-*result);
                 Poll::Ready(usize::try_from(*result).map_err(error))
             }
-            RingRequestState { events: events @ 1.., .. } => Poll::Ready(Ok(mem::take(events) as usize)),
+            RingRequestState { events: events @ 1.., .. } => {
+                Poll::Ready(Ok(mem::take(events) as usize))
+            }
             RingRequestState { waker, .. } => {
                 waker.as_mut().expect("the request exists").clone_from(cx.waker());
                 Poll::Pending
@@ -337,7 +382,8 @@ impl Drop for RingRequest {
                 return drop(ring.requests.remove(self.0));
             }
             ring.requests[self.0].waker = None;
-            let cancel = opcode::AsyncCancel::new(self.0 as u64).build().user_data(IGNORED_USER_DATA);
+            let cancel =
+                opcode::AsyncCancel::new(self.0 as u64).build().user_data(IGNORED_USER_DATA);
             // SAFETY: the request points to no memory.
             unsafe { ring.push(&cancel) };
         });
@@ -397,7 +443,8 @@ mod tests {
     use crate::runtime::tests::with_fewer_features;
     use crate::skip;
 
-    /// Sets the flag `IORING_SQ_TASKRUN` although the kernel has no pending work, to simulate a stale flag.
+    /// Sets the flag `IORING_SQ_TASKRUN` although the kernel has no pending work, to simulate a
+    /// stale flag.
     #[allow(unsafe_code, reason = "only the kernel is meant to set the flag")]
     fn set_stale_flag(ring: &IoUring) {
         // SAFETY: the parameters are an `io_uring_params`, whose 15th word is `sq_off.flags`.
@@ -408,7 +455,8 @@ mod tests {
         let queue =
             unsafe { libc::mmap(ptr::null_mut(), offset + 4, access, libc::MAP_SHARED, fd, 0) };
         assert_ne!(queue, libc::MAP_FAILED);
-        // SAFETY: the flags are an aligned word of the mapping, and every other access to them is atomic too.
+        // SAFETY: the flags are an aligned word of the mapping, and every other access to them is
+        // atomic too.
         unsafe { AtomicU32::from_ptr(queue.byte_add(offset).cast()) }.fetch_or(4, Ordering::SeqCst);
     }
 

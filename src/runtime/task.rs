@@ -1,4 +1,5 @@
-//! Spawns tasks with priorities, and provides timers, on whichever back end the current executor uses.
+//! Spawns tasks with priorities, and provides timers, on whichever back end the current executor
+//! uses.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -9,14 +10,16 @@ use futures_lite::future::yield_now;
 
 use super::{epoll, ring, uring};
 
-/// A scheduling class of tasks. A busy executor divides its time among the classes by CPU shares, so that client load cannot delay heartbeats, votes or disk writes for long.
+/// A scheduling class of tasks. A busy executor divides its time among the classes by CPU shares,
+/// so that client load cannot delay heartbeats, votes or disk writes for long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TaskPriority {
     /// The replica, its disk and its peer links. The first task of an executor has this priority.
     Consensus,
     /// The connections of clients.
     Clients,
-    /// Handshakes on the peer port. They have their own class because TLS handshakes are expensive, and unauthenticated peers can trigger them.
+    /// Handshakes on the peer port. They have their own class because TLS handshakes are expensive,
+    /// and unauthenticated peers can trigger them.
     Handshakes,
 }
 
@@ -137,7 +140,8 @@ impl AsyncTimer {
         AsyncTimer::start(after, false)
     }
 
-    /// Starts a timer that may end some tens of milliseconds late, to share a wake-up with other work.
+    /// Starts a timer that may end some tens of milliseconds late, to share a wake-up with other
+    /// work.
     pub(crate) fn lazy(after: Duration) -> AsyncTimer {
         AsyncTimer::start(after, true)
     }

@@ -19,7 +19,8 @@ fn on_both(test: impl AsyncFn()) {
     with_fewer_features(async |_| test().await);
 }
 
-/// Runs `test` on io_uring as if on older kernels: once without each optional feature, and once without any.
+/// Runs `test` on io_uring as if on older kernels: once without each optional feature, and once
+/// without any.
 pub(super) fn with_fewer_features(test: impl AsyncFn(RingFeatures)) {
     let Ok(found) = RingFeatures::detect() else { return };
     for features in [
@@ -70,10 +71,12 @@ fn a_file_is_read_at_any_offset() {
 #[test]
 fn sockets_carry_bytes() {
     on_both(async || {
-        let listener = StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).unwrap();
+        let listener =
+            StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).unwrap();
         let addr = listener.addr().as_ip().unwrap();
         let sending = spawn(async move {
-            let mut stream = StreamSocket::connect(&addr.into(), Duration::from_secs(30)).await.unwrap();
+            let mut stream =
+                StreamSocket::connect(&addr.into(), Duration::from_secs(30)).await.unwrap();
             stream.write_all(&vec![7; 16 << 20]).await.unwrap();
             stream.close().await.unwrap();
         });
@@ -210,7 +213,8 @@ fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
     on_both(async || {
         let noticed = Rc::new(Cell::new(0));
         let reader = |index: u16| {
-            // With `SO_REUSEPORT`, the kernel may assign a port that another socket of this address has.
+            // With `SO_REUSEPORT`, the kernel may assign a port that another socket of this address
+            // has.
             let [high, low] = index.to_be_bytes();
             let socket = UdpSocket::bind(([127, 99, high, low], 0).into()).unwrap();
             let addr = socket.local;

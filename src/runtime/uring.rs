@@ -1,6 +1,10 @@
 //! The io_uring back end: glommio's tasks and queues, over one [`RingReactor`].
 //!
-//! glommio's own reactor needs ten system calls and a memory barrier for each sleep. This module therefore keeps all I/O, timers and cross-thread wakes away from it. Tasks get this module's wakers instead, which count the runnable tasks. When no task is runnable or a time slice ends, an extra reactor task polls the ring. From glommio's point of view some task is always runnable, so the thread only ever sleeps on the ring.
+//! glommio's own reactor needs ten system calls and a memory barrier for each sleep. This module
+//! therefore keeps all I/O, timers and cross-thread wakes away from it. Tasks get this module's
+//! wakers instead, which count the runnable tasks. When no task is runnable or a time slice ends,
+//! an extra reactor task polls the ring. From glommio's point of view some task is always runnable,
+//! so the thread only ever sleeps on the ring.
 //!
 //! This relies on undocumented behaviour of glommio's scheduler, so `Cargo.toml` pins its version.
 
@@ -21,11 +25,13 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use slab::Slab;
 
 use super::TaskPriority;
-use super::ring::{RingFeatures, RingRequest, RingReactor};
+use super::ring::{RingFeatures, RingReactor, RingRequest};
 
-/// The time after which a busy executor polls for new I/O, and lets glommio choose a task queue again.
+/// The time after which a busy executor polls for new I/O, and lets glommio choose a task queue
+/// again.
 const SLICE: Duration = Duration::from_millis(2);
-/// The time slice passed to glommio: 68 years, so that it never preempts a queue to run its own reactor.
+/// The time slice passed to glommio: 68 years, so that it never preempts a queue to run its own
+/// reactor.
 const UNUSED_SLICE: Duration = Duration::from_secs(i32::MAX as u64);
 
 thread_local! {
@@ -53,21 +59,25 @@ struct TaskTable {
 
 /// Collects the wakes that other threads send to this executor's tasks.
 struct RemoteWakeQueue {
-    /// The keys of the woken tasks, and whether the executor is about to sleep, in which case a waker must also write to the eventfd.
+    /// The keys of the woken tasks, and whether the executor is about to sleep, in which case a
+    /// waker must also write to the eventfd.
     state: Mutex<(Vec<usize>, bool)>,
     wake_fd: EventFd,
 }
 
-/// Wakes a task from any thread. After the task has ended, its key may be reused, which only causes a harmless spurious wake.
+/// Wakes a task from any thread. After the task has ended, its key may be reused, which only causes
+/// a harmless spurious wake.
 struct TaskWaker(usize, Arc<RemoteWakeQueue>);
 
 /// Removes a task from [`TaskTable`] when the task's future is dropped.
 struct TaskGuard(usize);
 
-/// Marks a task as runnable when its handle is dropped, because glommio must run a cancelled task once more to drop its future.
+/// Marks a task as runnable when its handle is dropped, because glommio must run a cancelled task
+/// once more to drop its future.
 pub(crate) struct CancelGuard(usize);
 
-/// Checks that all three io_uring system calls are allowed, by making each one once. glommio would panic if one were denied.
+/// Checks that all three io_uring system calls are allowed, by making each one once. glommio would
+/// panic if one were denied.
 ///
 /// # Errors
 /// When this process cannot use io_uring.
@@ -120,9 +130,11 @@ impl UringExecutor {
             output
         });
 
-        // Submit the pending cancellations. The kernel keeps a dropped socket open until its poll request is cancelled.
+        // Submit the pending cancellations. The kernel keeps a dropped socket open until its poll
+        // request is cancelled.
         with_ring(RingReactor::flush);
-        // Leak glommio's wakers, because they cannot be used or dropped after its executor has stopped.
+        // Leak glommio's wakers, because they cannot be used or dropped after its executor has
+        // stopped.
         mem::forget(TASKS.take().map(|tasks| (tasks.all, tasks.reactor)));
         RING.set(None);
         output
@@ -138,7 +150,8 @@ pub(super) fn is_slice_over() -> bool {
     try_with_tasks(|tasks| Instant::now() >= tasks.slice_end).unwrap_or(false)
 }
 
-/// Starts a task. Without a `priority`, the task inherits the caller's and starts running immediately.
+/// Starts a task. Without a `priority`, the task inherits the caller's and starts running
+/// immediately.
 pub(super) fn spawn<T: 'static>(
     priority: Option<TaskPriority>,
     future: impl Future<Output = T> + 'static,
@@ -169,14 +182,16 @@ fn try_with_tasks<T>(action: impl FnOnce(&mut TaskTable) -> T) -> Option<T> {
     TASKS.try_with(|tasks| tasks.borrow_mut().as_mut().map(action)).ok().flatten()
 }
 
-/// Registers a new, runnable task in [`TaskTable`]. Returns the wrapped future for glommio to poll, and the task's key.
+/// Registers a new, runnable task in [`TaskTable`]. Returns the wrapped future for glommio to poll,
+/// and the task's key.
 fn register_task<T>(future: impl Future<Output = T>) -> (impl Future<Output = T>, usize) {
     let (key, inbox) = with_tasks(|tasks| {
         tasks.runnable_count += 1;
         (tasks.all.insert((true, Waker::noop().clone())), Arc::clone(&tasks.inbox))
     });
 
-    // Tuple fields drop in order. The future must be dropped before the guard, because dropping it may wake other tasks.
+    // Tuple fields drop in order. The future must be dropped before the guard, because dropping it
+    // may wake other tasks.
     let mut task = (Box::pin(future), TaskGuard(key), Waker::from(Arc::new(TaskWaker(key, inbox))));
     let poll = move |cx: &mut Context<'_>| {
         let (future, entry, waker) = &mut task;
@@ -203,7 +218,8 @@ async fn run_reactor(inbox: Arc<RemoteWakeQueue>) {
         while is_due {
             with_ring(RingReactor::ensure_submission_space);
             if wake_fd_poll.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
-                // Reset the eventfd. The read fails only if nothing was written to it, which is harmless.
+                // Reset the eventfd. The read fails only if nothing was written to it, which is
+                // harmless.
                 let _ = inbox.wake_fd.read();
                 wake_fd_poll = RingRequest::readiness(inbox.wake_fd.as_fd(), PollFlags::POLLIN);
             }
@@ -232,7 +248,9 @@ impl TaskTable {
         }
     }
 
-    /// Applies the wakes from other threads, and returns true if no task is runnable afterwards. If the executor `will_sleep` and no task was runnable, the next wake from another thread also writes to the eventfd.
+    /// Applies the wakes from other threads, and returns true if no task is runnable afterwards. If
+    /// the executor `will_sleep` and no task was runnable, the next wake from another thread also
+    /// writes to the eventfd.
     fn apply_remote_wakes(&mut self, will_sleep: bool) -> bool {
         let mut state = self.inbox.state();
         let keys = mem::take(&mut state.0);
@@ -242,7 +260,8 @@ impl TaskTable {
         self.runnable_count == 0
     }
 
-    /// Marks a task as no longer runnable, and stores its glommio waker. Returns false if the executor has stopped, in which case the task must not be polled.
+    /// Marks a task as no longer runnable, and stores its glommio waker. Returns false if the
+    /// executor has stopped, in which case the task must not be polled.
     fn begin_poll(&mut self, key: usize, waker: &Waker) -> bool {
         let (is_runnable, stored_waker) = &mut self.all[key];
         stored_waker.clone_from(waker);
@@ -258,7 +277,8 @@ impl TaskTable {
             if Instant::now() < self.slice_end {
                 return;
             }
-            // Polling this future once makes glommio switch to another task queue, so that the reactor task gets to run.
+            // Polling this future once makes glommio switch to another task queue, so that the
+            // reactor task gets to run.
             let glommio = glommio::executor();
             let _ =
                 pin!(glommio.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
@@ -280,7 +300,8 @@ impl Wake for TaskWaker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         let TaskWaker(key, inbox) = &**self;
-        let wake_locally = |tasks: &mut TaskTable| Arc::ptr_eq(&tasks.inbox, inbox).then(|| tasks.wake(*key));
+        let wake_locally =
+            |tasks: &mut TaskTable| Arc::ptr_eq(&tasks.inbox, inbox).then(|| tasks.wake(*key));
         if try_with_tasks(wake_locally).flatten().is_some() {
             return;
         }

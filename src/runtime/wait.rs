@@ -1,4 +1,5 @@
-//! Provides primitives for waiting within one executor: a signal flag, a timeout, and access to the current task's waker.
+//! Provides primitives for waiting within one executor: a signal flag, a timeout, and access to the
+//! current task's waker.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};

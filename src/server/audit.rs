@@ -1,10 +1,15 @@
 //! Appends the lines of the audit log (`--audit-log`) to its file, on a dedicated thread.
 //!
-//! Before each write, the thread checks whether the path still names the open file, so log rotation needs no signal. If lines have to be dropped, the thread writes a line with their count in their place.
+//! Before each write, the thread checks whether the path still names the open file, so log rotation
+//! needs no signal. If lines have to be dropped, the thread writes a line with their count in their
+//! place.
 //!
-//! The file always ends with a complete line. Space is reserved before each write, and a partial line left by a failed write or a crash is truncated. If truncation is impossible, as with a pipe, the rest of the line is written later.
+//! The file always ends with a complete line. Space is reserved before each write, and a partial
+//! line left by a failed write or a crash is truncated. If truncation is impossible, as with a
+//! pipe, the rest of the line is written later.
 //!
-//! The file is never synced. A line that a crash has left incomplete counts as dropped. The count of dropped lines is too low if the server stops while the disk is full.
+//! The file is never synced. A line that a crash has left incomplete counts as dropped. The count
+//! of dropped lines is too low if the server stops while the disk is full.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
@@ -26,23 +31,29 @@ use crate::runtime::private;
 
 /// How long the thread lets lines accumulate, so that one write covers many lines.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
-/// The interval at which the thread wakes up without new lines, to close a rotated file and to retry writing the count of dropped lines.
+/// The interval at which the thread wakes up without new lines, to close a rotated file and to
+/// retry writing the count of dropped lines.
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
-/// The disk space reserved for the line that counts dropped lines, so that the file shows the gap even on a full disk.
+/// The disk space reserved for the line that counts dropped lines, so that the file shows the gap
+/// even on a full disk.
 const DROPPED_COUNT_LINE_BYTES: usize = 80;
-/// The maximum length of an incomplete last line that is truncated when the file is opened. It is large because release 0.4.0 wrote lines of several MB.
+/// The maximum length of an incomplete last line that is truncated when the file is opened. It is
+/// large because release 0.4.0 wrote lines of several MB.
 const MAX_TORN_BYTES: u64 = 16 << 20;
-/// The prefix of every audit line. It distinguishes an incomplete audit line from another program's text.
+/// The prefix of every audit line. It distinguishes an incomplete audit line from another program's
+/// text.
 const LINE_START: &[u8] = b"{\"time\":\"";
 
-/// The audit lines that wait to be written. The queue has capacity for the lines of about 60,000 puts.
+/// The audit lines that wait to be written. The queue has capacity for the lines of about 60,000
+/// puts.
 pub(super) static LINES: LineSpool = LineSpool::new(16 << 20);
 
 /// The audit log file, which is reopened if it is rotated.
 struct AuditFile {
     path: PathBuf,
     file: Option<File>,
-    /// The unwritten rest of a partly written line that could not be truncated. It is written before the next line.
+    /// The unwritten rest of a partly written line that could not be truncated. It is written
+    /// before the next line.
     unwritten_rest: Vec<u8>,
     /// The number of dropped lines that are already reported in the file.
     reported_drop_count: u64,
@@ -51,13 +62,20 @@ struct AuditFile {
 /// Opens the audit log at `path`, and starts the thread that writes it.
 ///
 /// # Errors
-/// When the path is unusable. A full disk or a pipe without a reader is not an error, and the server starts anyway.
+/// When the path is unusable. A full disk or a pipe without a reader is not an error, and the
+/// server starts anyway.
 pub(super) fn start(path: &Path) -> Result<(), String> {
     let to_message = |error| describe_error(path, &error);
     let file = open_at_start(path, Some(&LINES))?;
-    // Many logrotate configurations send SIGHUP, which would terminate the server if it had no handler.
+    // Many logrotate configurations send SIGHUP, which would terminate the server if it had no
+    // handler.
     signal_hook::flag::register(SIGHUP, Arc::default()).map_err(to_message)?;
-    let file = AuditFile { path: path.to_owned(), file, unwritten_rest: Vec::new(), reported_drop_count: 0 };
+    let file = AuditFile {
+        path: path.to_owned(),
+        file,
+        unwritten_rest: Vec::new(),
+        reported_drop_count: 0,
+    };
     spool::spawn("mokv-audit", move || file.write_lines()).map_err(to_message)
 }
 
@@ -66,7 +84,8 @@ pub(super) fn check(path: &Path) -> Result<(), String> {
     open_at_start(path, None).map(drop)
 }
 
-/// Opens the file when the server starts. Returns `None` after an error that may be temporary, such as a full disk.
+/// Opens the file when the server starts. Returns `None` after an error that may be temporary, such
+/// as a full disk.
 fn open_at_start(path: &Path, spool: Option<&LineSpool>) -> Result<Option<File>, String> {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
     match open(path, spool).map_err(|error| (error.kind(), error)) {
@@ -89,7 +108,8 @@ pub(super) fn now() -> String {
 }
 
 impl AuditFile {
-    /// Writes the queued lines in batches until the process ends. Warns only once for each series of failures.
+    /// Writes the queued lines in batches until the process ends. Warns only once for each series
+    /// of failures.
     fn write_lines(mut self) {
         let mut is_failing = false;
         loop {
@@ -109,16 +129,20 @@ impl AuditFile {
         }
     }
 
-    /// Appends the complete lines in `text`, preceded by a count of the lines that `spool` has dropped, if any. Lines that cannot be written are added to the spool's count of dropped lines.
+    /// Appends the complete lines in `text`, preceded by a count of the lines that `spool` has
+    /// dropped, if any. Lines that cannot be written are added to the spool's count of dropped
+    /// lines.
     fn write(&mut self, mut text: &[u8], spool: &LineSpool) -> io::Result<()> {
         let ready = self.prepare(spool).and_then(|()| self.reserve(text.len()));
         let result = ready.and_then(|()| self.append(&mut text));
         spool.count_dropped(text.iter().filter(|byte| **byte == b'\n').count() as u64);
-        // After a failure, try to write the count of dropped lines now, because the process may end before the next write.
+        // After a failure, try to write the count of dropped lines now, because the process may end
+        // before the next write.
         result.inspect_err(|_| drop(self.prepare(spool)))
     }
 
-    /// Preallocates `len_bytes`, plus space for a line that counts dropped lines. Fails only if the disk is full.
+    /// Preallocates `len_bytes`, plus space for a line that counts dropped lines. Fails only if the
+    /// disk is full.
     fn reserve(&self, len_bytes: usize) -> io::Result<()> {
         let Some(file) = self.file.as_ref().filter(|_| len_bytes > 0) else { return Ok(()) };
         let end = file.metadata()?.len();
@@ -129,7 +153,8 @@ impl AuditFile {
         }
     }
 
-    /// Reopens the file if it was rotated. Then writes what earlier failures have left pending: the rest of a partly written line, and the count of dropped lines.
+    /// Reopens the file if it was rotated. Then writes what earlier failures have left pending: the
+    /// rest of a partly written line, and the count of dropped lines.
     fn prepare(&mut self, spool: &LineSpool) -> io::Result<()> {
         let identity = |metadata: &fs::Metadata| (metadata.dev(), metadata.ino());
         let open_metadata = self.file.as_ref().and_then(|file| file.metadata().ok());
@@ -138,17 +163,20 @@ impl AuditFile {
             .as_ref()
             .is_some_and(|metadata| Some(identity(metadata)) == at_path.as_ref().map(identity));
         let is_linked = open_metadata.as_ref().is_some_and(|metadata| metadata.nlink() > 0);
-        let mut is_new = open_metadata.is_some_and(|metadata| metadata.is_file() && metadata.len() == 0);
+        let mut is_new =
+            open_metadata.is_some_and(|metadata| metadata.is_file() && metadata.len() == 0);
         if !is_same {
             match open(&self.path, Some(spool)) {
                 Ok(file) => (self.file, is_new) = (Some(file), true),
-                // The new file cannot be opened, so keep writing to the rotated one rather than lose lines.
+                // The new file cannot be opened, so keep writing to the rotated one rather than
+                // lose lines.
                 Err(_) if is_linked => {}
                 Err(error) => return Err(error),
             }
         }
 
-        // Complete a partly written line. A new or emptied file lacks the start of that line, so there it counts as dropped.
+        // Complete a partly written line. A new or emptied file lacks the start of that line, so
+        // there it counts as dropped.
         let unwritten_rest = std::mem::take(&mut self.unwritten_rest);
         if is_new {
             spool.count_dropped(u64::from(!unwritten_rest.is_empty()));
@@ -161,7 +189,11 @@ impl AuditFile {
         if dropped == self.reported_drop_count {
             return Ok(());
         }
-        let line = format!("{{\"time\":\"{}\",\"dropped\":{}}}\n", now(), dropped - self.reported_drop_count);
+        let line = format!(
+            "{{\"time\":\"{}\",\"dropped\":{}}}\n",
+            now(),
+            dropped - self.reported_drop_count
+        );
         let mut rest = line.as_bytes();
         let result = self.append(&mut rest);
         if rest.is_empty() {
@@ -170,13 +202,15 @@ impl AuditFile {
         result
     }
 
-    /// Appends the lines in `text`. On return, `text` has only the lines of which nothing is in the file.
+    /// Appends the lines in `text`. On return, `text` has only the lines of which nothing is in the
+    /// file.
     fn append(&mut self, text: &mut &[u8]) -> io::Result<()> {
         let whole = *text;
         let file = self.file.as_ref().ok_or(ErrorKind::NotFound)?;
         let result = spool::write_all(file, text);
 
-        // A failed write may end within a line. Truncate that line, or else keep its rest for later.
+        // A failed write may end within a line. Truncate that line, or else keep its rest for
+        // later.
         let written = &whole[..whole.len() - text.len()];
         let torn_bytes = last_line(written).len();
         if torn_bytes == 0 || truncate_tail(file, torn_bytes).is_ok() {
@@ -195,7 +229,8 @@ fn last_line(text: &[u8]) -> &[u8] {
     text.rsplit(|byte| *byte == b'\n').next().unwrap_or_default()
 }
 
-/// Truncates the last `len_bytes` before the file's current offset. Fails if another writer has appended data after them.
+/// Truncates the last `len_bytes` before the file's current offset. Fails if another writer has
+/// appended data after them.
 fn truncate_tail(mut file: &File, len_bytes: usize) -> io::Result<()> {
     let end = file.stream_position()?;
     let is_last = end == file.metadata()?.len();
@@ -204,7 +239,9 @@ fn truncate_tail(mut file: &File, len_bytes: usize) -> io::Result<()> {
     file.seek(SeekFrom::Start(start)).map(drop)
 }
 
-/// Repairs a file that does not end with a line break. An incomplete audit line, left by an earlier process, is truncated and counted as dropped. Any other text is kept, and a line break is appended to it.
+/// Repairs a file that does not end with a line break. An incomplete audit line, left by an earlier
+/// process, is truncated and counted as dropped. Any other text is kept, and a line break is
+/// appended to it.
 fn repair_last_line(mut file: &File, path: &Path, spool: &LineSpool) -> io::Result<()> {
     // The seek fails for a pipe and returns 0 for a device, so neither is repaired.
     let end = file.seek(SeekFrom::End(0))?;
@@ -218,14 +255,21 @@ fn repair_last_line(mut file: &File, path: &Path, spool: &LineSpool) -> io::Resu
     let tail = read_last(end.min(MAX_TORN_BYTES))?;
     let line = last_line(&tail);
     // After a power loss the line may contain zeros, so a zero matches any byte of the prefix.
-    let is_audit_line = line.iter().zip(LINE_START).all(|(byte, expected)| byte == expected || *byte == 0);
+    let is_audit_line =
+        line.iter().zip(LINE_START).all(|(byte, expected)| byte == expected || *byte == 0);
     spool.count_dropped(is_audit_line.into());
-    if is_audit_line && truncate_tail(file, line.len()).is_ok() { Ok(()) } else { file.write_all(b"\n") }
+    if is_audit_line && truncate_tail(file, line.len()).is_ok() {
+        Ok(())
+    } else {
+        file.write_all(b"\n")
+    }
 }
 
-/// Opens the file for appending. If `spool` is passed, the caller is the writer, and an incomplete last line is repaired too.
+/// Opens the file for appending. If `spool` is passed, the caller is the writer, and an incomplete
+/// last line is repaired too.
 fn open(path: &Path, spool: Option<&LineSpool>) -> io::Result<File> {
-    // Duplicate the descriptor of stdout or stderr instead of opening its path. A reopened file would have a separate offset, and a socket cannot be reopened.
+    // Duplicate the descriptor of stdout or stderr instead of opening its path. A reopened file
+    // would have a separate offset, and a socket cannot be reopened.
     match path.to_str() {
         Some("/dev/stdout") => return Ok(io::stdout().as_fd().try_clone_to_owned()?.into()),
         Some("/dev/stderr") => return Ok(io::stderr().as_fd().try_clone_to_owned()?.into()),
@@ -245,7 +289,12 @@ mod tests {
     use crate::skip;
 
     fn at(path: &Path) -> AuditFile {
-        AuditFile { path: path.to_owned(), file: None, unwritten_rest: Vec::new(), reported_drop_count: 0 }
+        AuditFile {
+            path: path.to_owned(),
+            file: None,
+            unwritten_rest: Vec::new(),
+            reported_drop_count: 0,
+        }
     }
 
     #[test]
@@ -324,7 +373,8 @@ mod tests {
         let mut file = at(&path);
         while file.write(line.as_bytes(), &spool).is_ok() {}
         assert_eq!(lines(&path), line.repeat(63) + "-1\n");
-        // Some filesystems do not support preallocation, so `append` itself must handle a full disk.
+        // Some filesystems do not support preallocation, so `append` itself must handle a full
+        // disk.
         let text = format!("1\n{line}2\n");
         let mut rest = text.as_bytes();
         assert_eq!(file.append(&mut rest).unwrap_err().kind(), ErrorKind::StorageFull);

@@ -1,4 +1,5 @@
-//! Provides the parts of access control that the sans-I/O service cannot do itself: running bcrypt on a thread pool, reading the wall clock, and logging.
+//! Provides the parts of access control that the sans-I/O service cannot do itself: running bcrypt
+//! on a thread pool, reading the wall clock, and logging.
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, mpsc};
@@ -11,7 +12,8 @@ use tokio::sync::oneshot;
 use super::host::seccomp;
 use crate::service::{AuthJob, AuthJobResult, ClientService};
 
-/// The nice increment of the bcrypt threads. A thread that shares a core with a busy executor gets a quarter of it.
+/// The nice increment of the bcrypt threads. A thread that shares a core with a busy executor gets
+/// a quarter of it.
 const NICENESS: i32 = 5;
 
 /// The thread pool that runs bcrypt. The service submits at most one job per thread at a time.
@@ -24,15 +26,18 @@ impl BcryptPool {
         thread::available_parallelism().map_or(1, |cores| cores.get() / 4).clamp(1, 4)
     }
 
-    /// Starts the threads. Must not be called on an executor, because the threads would inherit its CPU affinity.
+    /// Starts the threads. Must not be called on an executor, because the threads would inherit its
+    /// CPU affinity.
     pub(super) fn start(thread_count: usize) -> io::Result<BcryptPool> {
         let (sender, jobs) = mpsc::channel::<(AuthJob, oneshot::Sender<AuthJobResult>)>();
         let jobs = Arc::new(Mutex::new(jobs));
-        // Hardened systemd units usually forbid `nice`. Probing for it would leave a SIGSYS in the kernel log at each start, so it is skipped under any seccomp filter of systemd.
+        // Hardened systemd units usually forbid `nice`. Probing for it would leave a SIGSYS in the
+        // kernel log at each start, so it is skipped under any seccomp filter of systemd.
         let may_renice = !seccomp::may_kill();
         for jobs in std::iter::repeat_n(jobs, thread_count) {
             thread::Builder::new().name("mokv-bcrypt".to_owned()).spawn(move || {
-                // On Linux, `nice` affects only the calling thread. If it fails, hashing just competes more with the executors.
+                // On Linux, `nice` affects only the calling thread. If it fails, hashing just
+                // competes more with the executors.
                 if may_renice {
                     let _ = rustix::process::nice(NICENESS);
                 }
@@ -59,7 +64,8 @@ impl BcryptPool {
 
 /// Keeps the service's wall clock up to date, and logs when access control is turned on or off.
 pub(super) struct AuthMonitor {
-    /// The flag that makes the peer port require certificates, for the warning in the log. `None` if the port already requires them.
+    /// The flag that makes the peer port require certificates, for the warning in the log. `None`
+    /// if the port already requires them.
     peer_ca_flag: Option<&'static str>,
     was_enabled: Cell<bool>,
 }
@@ -69,7 +75,8 @@ impl AuthMonitor {
         AuthMonitor { peer_ca_flag, was_enabled: Cell::new(false) }
     }
 
-    /// Updates the service's wall clock, and logs a change of access control. Must be called before the first client call is served, and then periodically.
+    /// Updates the service's wall clock, and logs a change of access control. Must be called before
+    /// the first client call is served, and then periodically.
     pub(super) fn observe(&self, service: &mut ClientService, now_ms: u64) {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         service.set_wall_clock(unix_time.as_millis() as u64, now_ms);

@@ -1,4 +1,5 @@
-//! Writes the records of finished client calls to the server log (slow calls, failed logins, administrative changes) and to the audit log.
+//! Writes the records of finished client calls to the server log (slow calls, failed logins,
+//! administrative changes) and to the audit log.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,15 +11,17 @@ use serde::Serialize;
 use super::audit;
 use super::settings::{CHANGES_TARGET, ServerSettings};
 use crate::escape::{escape, write_json};
-use crate::service::{LogReason, CallRecord, ClientIdentity, KeySpan, CallTimes, CallOutcome};
+use crate::service::{CallOutcome, CallRecord, CallTimes, ClientIdentity, KeySpan, LogReason};
 
 /// The maximum length of a key in the server log. Longer keys are truncated.
 const MAX_KEY_BYTES: usize = 256;
 /// The maximum length of a client certificate's name in a log line. Longer names are truncated.
 const MAX_NAME_BYTES: usize = 512;
-/// The maximum size of the JSON for the keys in one audit line. The other fields of the line take less than 24 KiB.
+/// The maximum size of the JSON for the keys in one audit line. The other fields of the line take
+/// less than 24 KiB.
 const MAX_KEYS_JSON_BYTES: usize = 232 << 10;
-/// The maximum size of the JSON for the keys in the audit line of a failed call. It is small because a client needs no permission to make such calls.
+/// The maximum size of the JSON for the keys in the audit line of a failed call. It is small
+/// because a client needs no permission to make such calls.
 const MAX_FAILED_KEYS_JSON_BYTES: usize = 8 << 10;
 
 /// Formats call records as log lines.
@@ -45,7 +48,7 @@ struct AuditLine<'a> {
     omitted_keys: u64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "about")]
-details: BTreeMap<&'a str, &'a str>,
+    details: BTreeMap<&'a str, &'a str>,
     outcome: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
@@ -78,7 +81,15 @@ impl CallLog {
             return audit::LINES.push(self.audit_line(log_reason, record));
         }
 
-        let CallRecord { identity: source, subject, outcome: call_outcome, request_bytes, response_bytes, times, .. } = record;
+        let CallRecord {
+            identity: source,
+            subject,
+            outcome: call_outcome,
+            request_bytes,
+            response_bytes,
+            times,
+            ..
+        } = record;
         let text = |text: &str| escape(text.as_bytes()).into_owned();
         let client = source.as_deref().map(ClientIdentity::address);
         let user = record.user.as_deref().map(text);
@@ -90,7 +101,8 @@ impl CallLog {
         let facts = subject.facts.iter().map(|(name, value)| format!("{name} {}", text(value)));
         let details = Some(Vec::from_iter(facts).join(", ")).filter(|joined| !joined.is_empty());
 
-        // A compacted watch logs its key range by default, so that the operator can identify the program that must list its keys again.
+        // A compacted watch logs its key range by default, so that the operator can identify the
+        // program that must list its keys again.
         let logs_keys = self.log_keys.unwrap_or(matches!(log_reason, LogReason::CompactedWatch(_)));
         let span = subject.spans.first().filter(|_| logs_keys);
         let cut = |key: &[u8]| escape(&key[..key.len().min(MAX_KEY_BYTES)]).into_owned();
@@ -108,8 +120,9 @@ impl CallLog {
                 )
             };
         }
-        let CallTimes { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } =
-            times;
+        let CallTimes {
+            request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, ..
+        } = times;
 
         match log_reason {
             LogReason::Slow(suppressed) => log!(
@@ -139,7 +152,8 @@ impl CallLog {
         }
     }
 
-    /// Returns the JSON line for the audit log. Keys beyond the size limit are omitted, and counted in `omitted_keys`.
+    /// Returns the JSON line for the audit log. Keys beyond the size limit are omitted, and counted
+    /// in `omitted_keys`.
     fn audit_line(&self, log_reason: LogReason, record: &CallRecord) -> Vec<u8> {
         let CallRecord { identity: source, subject, outcome: call_outcome, .. } = record;
         let max_bytes = match call_outcome {
@@ -148,7 +162,9 @@ impl CallLog {
         };
 
         let mut json = Vec::new();
-        let fits = |keys: &AuditKeyRange<'_>| write_json(&mut json, keys).is_ok() && json.len() <= max_bytes;
+        let fits = |keys: &AuditKeyRange<'_>| {
+            write_json(&mut json, keys).is_ok() && json.len() <= max_bytes
+        };
         let keys = Vec::from_iter(subject.spans.iter().map(AuditKeyRange::of).take_while(fits));
 
         let line = AuditLine {
@@ -157,7 +173,9 @@ impl CallLog {
             client: source.as_deref().map_or_default(ClientIdentity::address),
             user: record.user.as_deref(),
             certificate: certificate(record),
-            agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |source_info| source_info.agent.as_bytes())),
+            agent: String::from_utf8_lossy(
+                source.as_ref().map_or(&[], |source_info| source_info.agent.as_bytes()),
+            ),
             method: if log_reason == LogReason::Expiry {
                 "LeaseExpiry"
             } else {
@@ -202,7 +220,7 @@ fn is_zero(number: &u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::{Method, SpanOperation, CallSubject, UserAgent};
+    use crate::service::{CallSubject, Method, SpanOperation, UserAgent};
 
     #[test]
     fn an_audit_line_is_bounded_and_counts_the_keys_that_it_omits() {
@@ -216,13 +234,15 @@ mod tests {
             (CallOutcome::Failed("DUPLICATE_KEY"), controls(4096), 32 << 10, 0),
         ] {
             let key = Cow::from(key.into_bytes());
-            let span = KeySpan { operation: SpanOperation::Delete, key: key.clone(), range_end: key };
+            let span =
+                KeySpan { operation: SpanOperation::Delete, key: key.clone(), range_end: key };
             let facts = vec![("user", controls(512)), ("role", controls(512))];
             let agent = UserAgent::new(controls(UserAgent::MAX_BYTES));
             let record = CallRecord {
                 method: Method::Txn,
                 identity: Some(
-                    ClientIdentity { addr: None, certificate: Some(controls(60_000)), agent }.into(),
+                    ClientIdentity { addr: None, certificate: Some(controls(60_000)), agent }
+                        .into(),
                 ),
                 user: Some(controls(512)),
                 subject: CallSubject {

@@ -4,30 +4,40 @@ use tracing::{debug, error, info, warn};
 
 use crate::raft::StepDownReason;
 use crate::replica::{
-    CapacityAlarms, ReplicaEvent, FlagNames, IntegrityEvent, LOST_MAJORITY_REMEDY, SnapshotRejection, NotReadyReason,
+    CapacityAlarms, FlagNames, IntegrityEvent, LOST_MAJORITY_REMEDY, NotReadyReason, ReplicaEvent,
+    SnapshotRejection,
 };
 use crate::types::{
-    ClusterId, Configuration, CorruptionAlarm, StoreFormat, LogSpace, NodeId, Revision, outdated_advice,
+    ClusterId, Configuration, CorruptionAlarm, LogSpace, NodeId, Revision, StoreFormat,
+    outdated_advice,
 };
 
 /// Logs `event` as one line.
 pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
     match event {
-        ReplicaEvent::LeaderChanged { term, leader: Some(leader) } => info!(term, %leader, "a leader is known"),
+        ReplicaEvent::LeaderChanged { term, leader: Some(leader) } => {
+            info!(term, %leader, "a leader is known")
+        }
         ReplicaEvent::LeaderChanged { term, leader: None } => info!(term, "no leader is known"),
         ReplicaEvent::SteppedDown(reason) => log_step_down(*reason),
         ReplicaEvent::DiskOverloaded { successor } => {
             warn!(%successor, "transferring leadership: the disk cannot keep up with the writes")
         }
-        ReplicaEvent::PriorityTransfer { successor } => info!(%successor, "transferring leadership by priority"),
-        ReplicaEvent::MemberChangeProposed { reason, .. } => info!(reason, "proposing a change of the members"),
+        ReplicaEvent::PriorityTransfer { successor } => {
+            info!(%successor, "transferring leadership by priority")
+        }
+        ReplicaEvent::MemberChangeProposed { reason, .. } => {
+            info!(reason, "proposing a change of the members")
+        }
         ReplicaEvent::ConfigurationCommitted(configuration) => {
             let members = describe_members(configuration);
             info!(members, joint = configuration.is_joint(), "the members changed");
         }
         ReplicaEvent::Removed => log_removal(),
         ReplicaEvent::RemovedAsDead => log_removal_as_dead(),
-        ReplicaEvent::SmallNonVoter { name, max_memory_bytes } => log_small_non_voter(name, *max_memory_bytes),
+        ReplicaEvent::SmallNonVoter { name, max_memory_bytes } => {
+            log_small_non_voter(name, *max_memory_bytes)
+        }
         ReplicaEvent::BadMessage { from, cause } => {
             warn!(%from, cause, "refused a peer's message")
         }
@@ -46,7 +56,9 @@ pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
             info!(index = meta.index.0, "installed a snapshot from the leader");
         }
         ReplicaEvent::SnapshotRejected(rejection) => log_snapshot_rejection(rejection),
-        ReplicaEvent::RemovalRequested(member) => info!(?member, "asking for the removal of a member"),
+        ReplicaEvent::RemovalRequested(member) => {
+            info!(?member, "asking for the removal of a member")
+        }
         ReplicaEvent::ChangeRequested(change, id) => {
             info!(?change, member = format!("{id:x}"), "asking for a change of the members")
         }
@@ -55,7 +67,9 @@ pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
         ReplicaEvent::AddressChangeBlocked(name) => log_blocked_address_change(name),
         ReplicaEvent::FormerMember { id, host } => log_former_member(*id, host),
         ReplicaEvent::ForeignMember { name, at, cluster } => log_foreign_member(name, at, *cluster),
-        ReplicaEvent::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
+        ReplicaEvent::RemovalUnfinished => {
+            info!("removal not finished in time; it may still complete")
+        }
         ReplicaEvent::CorruptSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         ReplicaEvent::Alarms { alarms, max_memory_bytes } => log_alarms(*alarms, *max_memory_bytes),
         ReplicaEvent::Oversized { key_bytes, history_bytes, max_memory_bytes } => {
@@ -73,7 +87,9 @@ pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
         ReplicaEvent::UdpBlocked { name, addr } => log_blocked_udp(name, addr),
         ReplicaEvent::Integrity(event) => log_integrity(*event),
         ReplicaEvent::LogSpace(space) => log_disk_space(*space),
-        ReplicaEvent::OutdatedPeer(name) => error!("{}", outdated_advice(std::slice::from_ref(name))),
+        ReplicaEvent::OutdatedPeer(name) => {
+            error!("{}", outdated_advice(std::slice::from_ref(name)))
+        }
         ReplicaEvent::TooOld { name, known, required } => log_too_old(name, *known, *required),
         ReplicaEvent::UpgradeNotFinalized { after_ms } => log_upgrade_not_finalized(*after_ms),
         ReplicaEvent::FinalizingUpgrade(to) => info!(format = to.0, "finishing the upgrade"),

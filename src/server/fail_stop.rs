@@ -1,6 +1,9 @@
-//! Ends the process at once in the situations where it must not acknowledge, vote or send a heartbeat any more.
+//! Ends the process at once in the situations where it must not acknowledge, vote or send a
+//! heartbeat any more.
 //!
-//! After a failed write or sync, it is unknown what is durable. Nothing is retried, and the next start recovers what is on the disk. A second process with the same identity is fatal too, because that identity could vote twice in one term.
+//! After a failed write or sync, it is unknown what is durable. Nothing is retried, and the next
+//! start recovers what is on the disk. A second process with the same identity is fatal too,
+//! because that identity could vote twice in one term.
 
 use std::fmt::Display;
 
@@ -14,7 +17,8 @@ pub const EXIT_DUPLICATE: i32 = 78;
 /// The exit code when a restart would not help, because the server would be rejected again.
 const EXIT_REJECTED: i32 = 1;
 
-/// Ends the process because the disk failed or a file is gone. A deleted file is noticed with a delay, so acknowledged writes may be lost.
+/// Ends the process because the disk failed or a file is gone. A deleted file is noticed with a
+/// delay, so acknowledged writes may be lost.
 pub(super) fn disk_failed(error: &dyn Display) -> ! {
     tracing::error!(
         %error,

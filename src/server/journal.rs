@@ -1,8 +1,13 @@
 //! Marks each line on stderr with its log level for systemd's journal.
 //!
-//! The journal logs each line of a service at the level info, unless the line begins with a prefix such as `<4>` (sd-daemon(3)). The journal removes that prefix, so the unit must leave `SyslogLevelPrefix=` on. Any other destination would show the prefix, so it is added only if stderr is connected to the journal.
+//! The journal logs each line of a service at the level info, unless the line begins with a prefix
+//! such as `<4>` (sd-daemon(3)). The journal removes that prefix, so the unit must leave
+//! `SyslogLevelPrefix=` on. Any other destination would show the prefix, so it is added only if
+//! stderr is connected to the journal.
 //!
-//! systemd passes the device and the inode of the journal's stream in `JOURNAL_STREAM`. They must be compared with those of stderr, because a program inherits the variable even if a script or `--log-outputs` has redirected stderr.
+//! systemd passes the device and the inode of the journal's stream in `JOURNAL_STREAM`. They must
+//! be compared with those of stderr, because a program inherits the variable even if a script or
+//! `--log-outputs` has redirected stderr.
 
 use std::sync::LazyLock;
 use std::{env, io};
@@ -19,11 +24,13 @@ static STREAM: LazyLock<Option<(u64, u64)>> = LazyLock::new(|| {
 /// Returns whether stderr is currently connected to the journal.
 #[must_use]
 pub fn has_stderr() -> bool {
-    STREAM
-        .is_some_and(|stream| fstat(io::stderr()).is_ok_and(|stat| (stat.st_dev, stat.st_ino) == stream))
+    STREAM.is_some_and(|stream| {
+        fstat(io::stderr()).is_ok_and(|stat| (stat.st_dev, stat.st_ino) == stream)
+    })
 }
 
-/// Prefixes each of `lines` with the journal's marker for `level`, because the journal treats each line as a separate entry. Returns `lines` unchanged if stderr is not connected to the journal.
+/// Prefixes each of `lines` with the journal's marker for `level`, because the journal treats each
+/// line as a separate entry. Returns `lines` unchanged if stderr is not connected to the journal.
 #[must_use]
 pub fn with_level(level: Level, lines: Vec<u8>) -> Vec<u8> {
     if !has_stderr() {

@@ -21,7 +21,8 @@ pub struct JwtConfig {
     pub method: String,
     /// The file with the signing key, or with the secret for an HMAC algorithm.
     pub private_key: Option<PathBuf>,
-    /// The file with the verification key, or with a certificate that contains it. If it is missing, the key is derived from the private key.
+    /// The file with the verification key, or with a certificate that contains it. If it is
+    /// missing, the key is derived from the private key.
     pub public_key: Option<PathBuf>,
     /// The lifetime of a token, in seconds.
     pub ttl_s: u64,
@@ -73,7 +74,8 @@ fn read<T>(
     parse: impl Fn(&[u8]) -> Result<T, String>,
 ) -> Result<Option<T>, String> {
     let read = |path| {
-        parse(&pem::read(path).map_err(|error| with_path(path, error))?).map_err(|problem| with_path(path, problem))
+        parse(&pem::read(path).map_err(|error| with_path(path, error))?)
+            .map_err(|problem| with_path(path, problem))
     };
     path.map(read).transpose()
 }
@@ -85,8 +87,8 @@ fn with_path(path: &Path, problem: impl std::fmt::Display) -> String {
 /// Parses the private key in a PEM file. Returns it with the raw bits of the matching public key.
 fn key_pair(algorithm: Algorithm, text: &[u8]) -> Result<(EncodingKey, Vec<u8>), String> {
     let key = pem::private_key(text)?;
-    let signer =
-        rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|error| error.to_string())?;
+    let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)
+        .map_err(|error| error.to_string())?;
     let public =
         signer.public_key().and_then(|info| key_bits(&info)).ok_or("it has no public key")?;
     let signing = match (algorithm, &key) {
@@ -102,7 +104,8 @@ fn key_pair(algorithm: Algorithm, text: &[u8]) -> Result<(EncodingKey, Vec<u8>),
     Ok((signing, public))
 }
 
-/// Converts an ECDSA key on `curve` to PKCS #8, the only format that `jsonwebtoken` signs with. `openssl ecparam` writes SEC 1 instead.
+/// Converts an ECDSA key on `curve` to PKCS #8, the only format that `jsonwebtoken` signs with.
+/// `openssl ecparam` writes SEC 1 instead.
 fn ecdsa_key(
     curve: &'static EcdsaSigningAlgorithm,
     key: &PrivateKeyDer<'_>,
@@ -111,7 +114,8 @@ fn ecdsa_key(
     Some(EncodingKey::from_ec_der(key.to_pkcs8v1().ok()?.as_ref()))
 }
 
-/// Returns the raw bits of the first public key in a PEM file. The key may also be inside a certificate.
+/// Returns the raw bits of the first public key in a PEM file. The key may also be inside a
+/// certificate.
 fn public_key(text: &[u8]) -> Result<Vec<u8>, String> {
     let bits =
         Pem::iter_from_buffer(text).map_while(Result::ok).find_map(|block| match &*block.label {

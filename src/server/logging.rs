@@ -1,4 +1,5 @@
-//! Writes the server log to stderr on a dedicated thread, so that a slow or stuck stderr never blocks an executor.
+//! Writes the server log to stderr on a dedicated thread, so that a slow or stuck stderr never
+//! blocks an executor.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -14,7 +15,8 @@ use super::settings::{LogFormat, ServerSettings};
 use super::spool::{self, LineSpool};
 use super::{audit, journal};
 
-/// The tracing target of the last event of a failing server. That event is written with etcd's level `fatal`.
+/// The tracing target of the last event of a failing server. That event is written with etcd's
+/// level `fatal`.
 const FATAL: &str = "mokv::fatal";
 
 pub(super) static LINES: LineSpool = LineSpool::new(1 << 20);
@@ -29,7 +31,8 @@ pub fn start(settings: &ServerSettings) -> Result<(), ServeError> {
     spool::spawn("mokv-log", write_lines)?;
 
     let has_etcd_fields = settings.etcd_monitoring && settings.log_format == LogFormat::Json;
-    // Bitnami's start script deletes the data directory after a `fatal` line. Never log one if the directory has etcd's files, which may still have to be imported.
+    // Bitnami's start script deletes the data directory after a `fatal` line. Never log one if the
+    // directory has etcd's files, which may still have to be imported.
     let has_etcd_files = settings.data_dir.join("member/snap/db").exists();
     LOGS_FATAL.store(has_etcd_fields && !has_etcd_files, Ordering::Relaxed);
 
@@ -45,13 +48,15 @@ pub fn start(settings: &ServerSettings) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Waits until the queued lines of the log and the audit log are written, for half a second at most.
+/// Waits until the queued lines of the log and the audit log are written, for half a second at
+/// most.
 pub fn flush() {
     audit::LINES.flush();
     LINES.flush();
 }
 
-/// Suppresses the `fatal` line at exit. A start script may delete the data directory after that line, and only the operator may decide about this data.
+/// Suppresses the `fatal` line at exit. A start script may delete the data directory after that
+/// line, and only the operator may decide about this data.
 pub(super) fn suppress_fatal_line() {
     LOGS_FATAL.store(false, Ordering::Relaxed);
 }
@@ -74,7 +79,8 @@ pub fn fail(code: i32, error: &ServeError) -> ! {
     std::process::exit(code);
 }
 
-/// Logs the line with etcd's level `fatal`, by which start scripts detect that the server has failed.
+/// Logs the line with etcd's level `fatal`, by which start scripts detect that the server has
+/// failed.
 fn log_fatal(error: &dyn Display) {
     if LOGS_FATAL.load(Ordering::Relaxed) {
         tracing::error!(target: FATAL, %error, "the server has failed");
@@ -93,7 +99,8 @@ fn write_lines() {
     }
 }
 
-/// Adds the fields `ts`, `caller` and `msg` of etcd's log to a JSON log line. Also changes the level of a [`FATAL`] event to `fatal`.
+/// Adds the fields `ts`, `caller` and `msg` of etcd's log to a JSON log line. Also changes the
+/// level of a [`FATAL`] event to `fatal`.
 fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
     let [ts, caller, msg] = ["timestamp", "target", "message"].map(|name| &event[name]);
@@ -103,7 +110,8 @@ fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
     Some(line.replacen(r#""level":"ERROR""#, r#""level":"fatal""#, fatal_count).into_bytes())
 }
 
-/// Receives formatted events from the tracing subscriber, one whole event per `write`, and queues them for stderr.
+/// Receives formatted events from the tracing subscriber, one whole event per `write`, and queues
+/// them for stderr.
 #[derive(Clone, Copy)]
 struct StderrQueueWriter {
     has_etcd_fields: bool,
@@ -204,7 +212,8 @@ mod tests {
 
     #[test]
     fn fields_are_found_in_each_form() {
-        // The `!` is added at run time, so that the next test, which scans the source files, does not find an event here.
+        // The `!` is added at run time, so that the next test, which scans the source files, does
+        // not find an event here.
         let event = r#"warn(%a, b = f(c, ",)"), ?d, "e" = 1, g, "text, {}", h); other(i)"#;
         let source = event.replace("warn", "warn!").replace("other", "other!");
 

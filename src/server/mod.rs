@@ -42,58 +42,69 @@ mod tls;
 use std::sync::Arc;
 
 pub use crate::replica::lifecycle::startup::{HistoryPolicy, InitialState, MemberSettings};
-pub use crate::replica::{AdviceNote, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, ClusterWaitReason};
+pub use crate::replica::{
+    AdviceNote, ClusterWaitReason, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy,
+};
 pub use crate::rpc::ListenerScheme;
 pub use crate::rpc::client_port::ListenerServices;
 pub use crate::rpc::tls::{
     NamedFile, PeerRule, TlsConfig, certificates, crypto_provider, pem, server_verifier,
 };
-pub use crate::runtime::{StreamAddress, IoBackend, private};
+pub use crate::runtime::{IoBackend, StreamAddress, private};
 pub use crate::service::ETCD_VERSION;
 pub use crate::store::{
     LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size, key_memory_bytes,
 };
-pub use crate::types::{StoreFormat, KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
+pub use crate::types::{
+    KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, StoreFormat, host_and_port,
+};
 pub use crate::types::{are_valid_urls, urls_overlap};
 pub use error::ServeError;
-pub use host::seccomp;
 pub use host::machine::{log_memory_limit, memory_limit_bytes};
+pub use host::seccomp;
 pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, NetworkSettings};
 pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, ServerSettings, SettingsError};
 // Exported for `cli::manual`, which generates the manual's tables of errors and metrics.
 pub use {
-    crate::service::{ApiFamily, GrpcCode, Error as CallError, WriteOutcome as CallOutcome},
+    crate::service::{ApiFamily, Error as CallError, GrpcCode, WriteOutcome as CallOutcome},
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
     metrics::all_metrics,
 };
 
 use crate::replica::lifecycle::startup::{self, AfterRemoval, MemberDir, StartError, StartRemedy};
-use crate::rpc::client_port::{StartupGate, PortConfig, SharedUsageCounters};
+use crate::rpc::client_port::{PortConfig, SharedUsageCounters, StartupGate};
 use crate::service::{ClientLimits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::NodeId;
-use data_dir::{DetectedCorruption, DataDirLock, NotStarted, StdFiles};
+use data_dir::{DataDirLock, DetectedCorruption, NotStarted, StdFiles};
 use error::{cannot_listen, cannot_open, runtime_failed};
 use executor::ExecutorContext;
 use host::{machine, open_files, signals};
 use metrics::Metrics;
 use network::ResolvedListeners;
-use preflight::{PreflightCheck, CheckResult};
+use preflight::{CheckResult, PreflightCheck};
 use shared::SharedServerState;
 
-/// Runs a server, and blocks until a signal stops it or it is removed from its cluster. `reread` reads the settings again; it is called for `mokv recover`, to check that the server could restart.
+/// Runs a server, and blocks until a signal stops it or it is removed from its cluster. `reread`
+/// reads the settings again; it is called for `mokv recover`, to check that the server could
+/// restart.
 ///
 /// # Errors
 /// When the server cannot start, or its runtime fails.
-pub fn run(mut settings: ServerSettings, reread: recovery::SettingsReader) -> Result<(), ServeError> {
+pub fn run(
+    mut settings: ServerSettings,
+    reread: recovery::SettingsReader,
+) -> Result<(), ServeError> {
     let executors = settings.executor_count();
-    // Fix the number of executors now, because the CPU limit of a container may change while the server runs.
+    // Fix the number of executors now, because the CPU limit of a container may change while the
+    // server runs.
     settings.shards.get_or_insert(executors);
     let shared = Arc::new(SharedServerState::default());
     let inherited_connections = data_dir::inherited_connections();
-    // Install the handlers early: the kernel ignores signals to a container's PID 1 if it has no handler for them.
+    // Install the handlers early: the kernel ignores signals to a container's PID 1 if it has no
+    // handler for them.
     signals::watch(Arc::clone(&shared), logging::exit).map_err(runtime_failed)?;
 
     let Some(own_host) = find_own_host(&settings, &shared) else { return Ok(()) };
@@ -102,7 +113,8 @@ pub fn run(mut settings: ServerSettings, reread: recovery::SettingsReader) -> Re
     let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
     recovery::start_responder(&settings, reread, Arc::clone(&shared)).map_err(runtime_failed)?;
 
-    let own_ip = own_host.transpose()?.map(|host| host.follow(&shared.own_addresses)).transpose()?;
+    let own_ip =
+        own_host.transpose()?.map(|host| host.follow(&shared.own_addresses)).transpose()?;
     let mut listeners = settings.network.listeners(own_ip);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
     advertise_free_port(&mut settings, &listeners);
@@ -161,7 +173,8 @@ pub fn run(mut settings: ServerSettings, reread: recovery::SettingsReader) -> Re
     result
 }
 
-/// Resolves the server's own host, if its listeners need that, and waits for DNS if necessary. Returns `None` if a signal ends the wait, and `Some(None)` if no lookup is needed.
+/// Resolves the server's own host, if its listeners need that, and waits for DNS if necessary.
+/// Returns `None` if a signal ends the wait, and `Some(None)` if no lookup is needed.
 fn find_own_host(
     settings: &ServerSettings,
     shared: &SharedServerState,
@@ -193,13 +206,17 @@ fn start_metrics(
     Ok(metrics)
 }
 
-/// Prepares the exit after a failed start, depending on what the operator must do, and returns the error to report.
+/// Prepares the exit after a failed start, depending on what the operator must do, and returns the
+/// error to report.
 fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     match error.remedy {
         // The directory still belongs to etcd, so leave no lock file in it.
         StartRemedy::Import => lock.remove(),
-        StartRemedy::RejoinOrResume | StartRemedy::RestartWithoutForce => logging::suppress_fatal_line(),
-        // If the process has restarted to heal and cannot, exit with the message and the code for the original corruption.
+        StartRemedy::RejoinOrResume | StartRemedy::RestartWithoutForce => {
+            logging::suppress_fatal_line()
+        }
+        // If the process has restarted to heal and cannot, exit with the message and the code for
+        // the original corruption.
         StartRemedy::Salvage(_) => {
             if let Some(corruption) = DetectedCorruption::inherited() {
                 corruption.stop();
@@ -214,7 +231,8 @@ fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     error.to_string().into()
 }
 
-/// Completes a shutdown. Quarantines the data of a removed server, and restarts the process if it must rejoin or `mokv recover` has requested that.
+/// Completes a shutdown. Quarantines the data of a removed server, and restarts the process if it
+/// must rejoin or `mokv recover` has requested that.
 fn complete_shutdown(
     files: &mut StdFiles,
     member_dir: MemberDir,
@@ -227,7 +245,9 @@ fn complete_shutdown(
         return Err("cannot restart; start this server again, and repeat `mokv recover`".to_owned());
     };
 
-    let quarantine = startup::record_shutdown(files, member_dir, node, shutdown_reason, SEGMENT_BYTES).map_err(cannot_open)?;
+    let quarantine =
+        startup::record_shutdown(files, member_dir, node, shutdown_reason, SEGMENT_BYTES)
+            .map_err(cannot_open)?;
     if let Some(quarantine) = &quarantine {
         tracing::info!(archive = %files.path(quarantine).display(), "set this server's data aside");
     }
@@ -246,7 +266,8 @@ fn complete_shutdown(
     Err(format!("{cause}; start this server again, and it joins its cluster"))
 }
 
-/// Logs the warnings among `checks`. Returns an error that lists all failed checks, if there are any.
+/// Logs the warnings among `checks`. Returns an error that lists all failed checks, if there are
+/// any.
 fn report_checks(checks: &[PreflightCheck]) -> Result<(), ServeError> {
     for check in checks.iter().filter(|check| check.outcome == CheckResult::Warn) {
         tracing::warn!(check = check.name, finding = %check, "preflight");
@@ -267,7 +288,8 @@ fn limits(settings: &ServerSettings, memory_bytes: usize) -> ClientLimits {
     };
     let or_never = |ms| if ms == 0 { u64::MAX } else { ms };
 
-    // A client that may pause for the whole keepalive period reads nothing in that time either, so the timeouts for unread data must be at least as long.
+    // A client that may pause for the whole keepalive period reads nothing in that time either, so
+    // the timeouts for unread data must be at least as long.
     let keepalive_interval_ms = or_never(settings.keepalive_interval_ms);
     let keepalive_timeout_ms = or_never(settings.keepalive_timeout_ms);
     let max_pause_ms = keepalive_interval_ms.saturating_add(keepalive_timeout_ms);
@@ -285,7 +307,9 @@ fn limits(settings: &ServerSettings, memory_bytes: usize) -> ClientLimits {
             operations: capped("max-txn-ops", settings.max_txn_ops, TxnLimits::CEILING.operations),
         },
         max_connections: open_files::max_connections(limits.max_connections, executors),
-        progress_interval_ms: settings.watch_progress_ms.max(ClientLimits::MIN_PROGRESS_INTERVAL_MS),
+        progress_interval_ms: settings
+            .watch_progress_ms
+            .max(ClientLimits::MIN_PROGRESS_INTERVAL_MS),
         password_jobs: auth::BcryptPool::thread_count(),
         bcrypt_cost: settings.bcrypt_cost,
         token_ttl_ms: settings.auth_token_ttl_s.saturating_mul(1000),
@@ -298,7 +322,8 @@ fn limits(settings: &ServerSettings, memory_bytes: usize) -> ClientLimits {
     }
 }
 
-/// Replaces port 0 in the advertised client addresses by the port that the first client listener has got.
+/// Replaces port 0 in the advertised client addresses by the port that the first client listener
+/// has got.
 fn advertise_free_port(settings: &mut ServerSettings, listeners: &ResolvedListeners) {
     let Some(first) = listeners.clients.iter().find_map(|(addr, _)| addr.as_ip()) else { return };
     for addr in
@@ -310,7 +335,11 @@ fn advertise_free_port(settings: &mut ServerSettings, listeners: &ResolvedListen
     }
 }
 
-fn warn_of_plaintext(settings: &ServerSettings, listeners: &ResolvedListeners, shared: &SharedServerState) {
+fn warn_of_plaintext(
+    settings: &ServerSettings,
+    listeners: &ResolvedListeners,
+    shared: &SharedServerState,
+) {
     let FlagNames { tls, to_require_tls, .. } = settings.member.flag_names;
     let ports = listeners.plaintext_ports(&shared.own_addresses.current());
     if !ports.is_empty() {

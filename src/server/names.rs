@@ -1,6 +1,7 @@
 //! Resolves the DNS names in the settings: the server's own name, and those of its seeds.
 //!
-//! A server waits for its own name to resolve only if it needs that to choose its listen addresses. Its peers resolve the advertised name themselves.
+//! A server waits for its own name to resolve only if it needs that to choose its listen addresses.
+//! Its peers resolve the advertised name themselves.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +24,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout of a lookup that the start can do without.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Resolves the host of `bind-addr`, and chooses the addresses of this machine to listen on. May block.
+/// Resolves the host of `bind-addr`, and chooses the addresses of this machine to listen on. May
+/// block.
 ///
 /// # Errors
 /// When the host has no address on this machine.
@@ -55,7 +57,8 @@ pub(super) fn own_address(settings: &ServerSettings) -> Result<OwnHost, String> 
     Ok(OwnHost::new(host, resolved, &local, routes, settings.network.needs_certificates()))
 }
 
-/// Calls [`own_address`], and retries while the name has no address on this machine, because DNS may be down or not updated yet. Returns `None` if the server is stopped in the meantime.
+/// Calls [`own_address`], and retries while the name has no address on this machine, because DNS
+/// may be down or not updated yet. Returns `None` if the server is stopped in the meantime.
 pub(super) fn wait_for_own_address(
     settings: &ServerSettings,
     shared: &SharedServerState,
@@ -80,7 +83,8 @@ pub(super) fn wait_for_own_address(
     None
 }
 
-/// A cache of the DNS lookups of one start. Each host is resolved only once, so that all decisions of the start are consistent.
+/// A cache of the DNS lookups of one start. Each host is resolved only once, so that all decisions
+/// of the start are consistent.
 #[derive(Default)]
 pub(super) struct HostCache(RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>);
 
@@ -104,7 +108,8 @@ impl HostCache {
     }
 }
 
-/// Returns the best known IP address and port for `addr`. Gossip carries them as a hint, next to the name.
+/// Returns the best known IP address and port for `addr`. Gossip carries them as a hint, next to
+/// the name.
 pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &HostCache) -> SocketAddr {
     let (host, port) = host_and_port(addr).unwrap_or(("127.0.0.1", 0));
     let known = own.or_else(|| hosts.resolve(host)?.first().copied());
@@ -113,7 +118,8 @@ pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &HostCache) ->
     SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
 }
 
-/// Resolves each `host:port` in `addrs`. A name that does not resolve gets an empty list. May block.
+/// Resolves each `host:port` in `addrs`. A name that does not resolve gets an empty list. May
+/// block.
 pub(super) fn look_up(addrs: Vec<String>) -> BTreeMap<String, Vec<SocketAddr>> {
     let resolve = |addr: String| {
         let found = addr.to_socket_addrs().map_or_default(Vec::from_iter);
@@ -122,7 +128,8 @@ pub(super) fn look_up(addrs: Vec<String>) -> BTreeMap<String, Vec<SocketAddr>> {
     addrs.into_iter().map(resolve).collect()
 }
 
-/// Resolves the seed addresses `names`. Returns the seeds, and the names that did not resolve. Logs each such name unless it is in `reported`. May block.
+/// Resolves the seed addresses `names`. Returns the seeds, and the names that did not resolve. Logs
+/// each such name unless it is in `reported`. May block.
 pub(super) fn resolve_seeds(
     names: &[String],
     reported: &BTreeSet<String>,

@@ -1,4 +1,5 @@
-//! Describes the listeners of a server, and its TLS settings for clients and for peers. Both `mokv serve` and `mokv etcd` translate their flags into this description.
+//! Describes the listeners of a server, and its TLS settings for clients and for peers. Both
+//! `mokv serve` and `mokv etcd` translate their flags into this description.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use super::tls::TlsContexts;
 use crate::replica::lifecycle::startup::PeerSettings;
 use crate::rpc::ListenerScheme;
 use crate::rpc::client_port::{ALPN, ListenerServices};
-use crate::rpc::tls::{TlsContext, TlsConfig, certificates};
+use crate::rpc::tls::{TlsConfig, TlsContext, certificates};
 use crate::runtime::{StreamAddress, bind_ip_socket};
 use crate::types::{MAX_URLS, are_valid_urls, host_and_port};
 
@@ -24,7 +25,8 @@ pub struct NetworkSettings {
     pub metrics: Option<ListenAddr>,
     /// The TLS settings of the listeners in `clients` that are not plaintext.
     pub client_tls: Option<TlsConfig>,
-    /// The TLS settings of the listeners in `peers` that are not plaintext, and of connections to peers.
+    /// The TLS settings of the listeners in `peers` that are not plaintext, and of connections to
+    /// peers.
     pub peer_tls: Option<TlsConfig>,
     /// If true, gossip is sent over the peer connections instead of UDP.
     pub tunnels_gossip: bool,
@@ -32,7 +34,8 @@ pub struct NetworkSettings {
     pub client_urls: Vec<String>,
     /// The URLs for peers in the member list. The first has the address `bind_addr`.
     pub peer_urls: Vec<String>,
-    /// True if `peer_urls` were derived from the listeners and not set by the operator. A member then prefers the URLs stored in its data directory.
+    /// True if `peer_urls` were derived from the listeners and not set by the operator. A member
+    /// then prefers the URLs stored in its data directory.
     pub has_implied_peer_urls: bool,
 }
 
@@ -41,11 +44,13 @@ pub struct NetworkSettings {
 pub enum ListenAddr {
     /// A fixed IP address with a port, or a Unix socket.
     At(StreamAddress),
-    /// This port, at each address of the host name that the server advertises to its peers. Either all listeners of a server are of this kind, or none.
+    /// This port, at each address of the host name that the server advertises to its peers. Either
+    /// all listeners of a server are of this kind, or none.
     OwnHost(u16),
 }
 
-/// The listeners of a [`NetworkSettings`] with concrete addresses: each [`ListenAddr::OwnHost`] is replaced by one IP address of the host.
+/// The listeners of a [`NetworkSettings`] with concrete addresses: each [`ListenAddr::OwnHost`] is
+/// replaced by one IP address of the host.
 #[derive(Clone)]
 pub(super) struct ResolvedListeners {
     pub(super) clients: Vec<(StreamAddress, ListenerServices)>,
@@ -56,11 +61,16 @@ pub(super) struct ResolvedListeners {
 impl NetworkSettings {
     /// Returns whether the server must resolve its own host name to choose its listen addresses.
     pub(super) fn needs_own_address(&self) -> bool {
-        let addrs = self.clients.iter().map(|listener| &listener.0).chain(self.peers.iter().map(|listener| &listener.0));
+        let addrs = self
+            .clients
+            .iter()
+            .map(|listener| &listener.0)
+            .chain(self.peers.iter().map(|listener| &listener.0));
         addrs.chain(&self.metrics).any(|addr| matches!(addr, ListenAddr::OwnHost(_)))
     }
 
-    /// Returns the listeners with concrete addresses. `own` is the IP address of the server's host, and is required if [`needs_own_address`](Self::needs_own_address) is true.
+    /// Returns the listeners with concrete addresses. `own` is the IP address of the server's host,
+    /// and is required if [`needs_own_address`](Self::needs_own_address) is true.
     pub(super) fn listeners(&self, own: Option<IpAddr>) -> ResolvedListeners {
         let at = |addr: &ListenAddr| match addr {
             ListenAddr::At(addr) => addr.clone(),
@@ -81,7 +91,9 @@ impl NetworkSettings {
         for (listener, _) in self.listeners(Some(Ipv4Addr::UNSPECIFIED.into())).peers {
             match listener {
                 StreamAddress::Ip(addr) => listeners.push(addr),
-                StreamAddress::Unix(path) => socket_files.push(format!("unix://{}", path.display())),
+                StreamAddress::Unix(path) => {
+                    socket_files.push(format!("unix://{}", path.display()))
+                }
             }
         }
         let urls = storable_urls(&self.peer_urls);
@@ -94,7 +106,8 @@ impl NetworkSettings {
         self.peers.iter().all(|(_, scheme)| *scheme == ListenerScheme::Tls)
     }
 
-    /// Returns whether all listeners for clients and for peers reject a connection without a trusted certificate.
+    /// Returns whether all listeners for clients and for peers reject a connection without a
+    /// trusted certificate.
     pub(super) fn needs_certificates(&self) -> bool {
         let verifies = |tls: &TlsConfig| tls.trusted_ca.is_given() && !tls.allows_anonymous;
         self.clients.iter().all(|(_, services)| services.scheme == ListenerScheme::Tls)
@@ -104,10 +117,12 @@ impl NetworkSettings {
 
     /// Returns whether the peer port accepts a server without a trusted certificate.
     pub(super) fn are_peers_open(&self) -> bool {
-        !self.encrypts_peers() || !self.peer_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_given())
+        !self.encrypts_peers()
+            || !self.peer_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_given())
     }
 
-    /// Loads the certificates and keys, and starts the thread that reloads them. Creates self-signed certificates where these are configured.
+    /// Loads the certificates and keys, and starts the thread that reloads them. Creates
+    /// self-signed certificates where these are configured.
     pub(super) fn start_tls(&self) -> Result<TlsContexts, String> {
         let load = |config: &Option<TlsConfig>, protocols| {
             let Some(config) = config else { return Ok(None) };
@@ -123,7 +138,8 @@ impl NetworkSettings {
         Ok(contexts)
     }
 
-    /// Returns the hosts in the advertised `https` URLs, which clients verify against the server's certificate. Returns none for a self-signed certificate.
+    /// Returns the hosts in the advertised `https` URLs, which clients verify against the server's
+    /// certificate. Returns none for a self-signed certificate.
     pub(super) fn verified_hosts(&self) -> Vec<String> {
         if self.client_tls.as_ref().is_none_or(|tls| tls.self_signed_years.is_some()) {
             return Vec::new();
@@ -138,7 +154,8 @@ impl NetworkSettings {
 }
 
 impl ResolvedListeners {
-    /// Picks a free port for each client listener with port 0, so that the port can be advertised. The returned sockets reserve these ports, but do not accept connections.
+    /// Picks a free port for each client listener with port 0, so that the port can be advertised.
+    /// The returned sockets reserve these ports, but do not accept connections.
     pub(super) fn choose_ports(&mut self) -> std::io::Result<Vec<socket2::Socket>> {
         let mut holders = Vec::new();
         for (addr, _) in &mut self.clients {
@@ -153,19 +170,29 @@ impl ResolvedListeners {
         Ok(holders)
     }
 
-    /// Returns the ports at which other machines can reach the data in plaintext. `extra_ips` has the extra IP addresses on which every listener listens.
+    /// Returns the ports at which other machines can reach the data in plaintext. `extra_ips` has
+    /// the extra IP addresses on which every listener listens.
     pub(super) fn plaintext_ports(&self, extra_ips: &[IpAddr]) -> Vec<String> {
-        let with_data = self.clients.iter().filter(|(_, services)| services.grpc || services.gateway);
+        let with_data =
+            self.clients.iter().filter(|(_, services)| services.grpc || services.gateway);
         let all = with_data
             .map(|(addr, services)| (addr, &services.scheme))
             .chain(self.peers.iter().map(|listener| (&listener.0, &listener.1)));
-        let open = all.filter(|(_, scheme)| **scheme != ListenerScheme::Tls).filter_map(|listener| listener.0.as_ip());
-        let is_reachable = |first: IpAddr| !extra_ips.iter().chain([&first]).all(IpAddr::is_loopback);
+        let open = all
+            .filter(|(_, scheme)| **scheme != ListenerScheme::Tls)
+            .filter_map(|listener| listener.0.as_ip());
+        let is_reachable =
+            |first: IpAddr| !extra_ips.iter().chain([&first]).all(IpAddr::is_loopback);
         open.filter(|addr| is_reachable(addr.ip())).map(|addr| addr.port().to_string()).collect()
     }
 }
 
-/// Returns the URLs that can be stored in the member list: the valid ones, up to the maximum number.
+/// Returns the URLs that can be stored in the member list: the valid ones, up to the maximum
+/// number.
 pub(super) fn storable_urls(urls: &[String]) -> Vec<String> {
-    urls.iter().filter(|url| are_valid_urls(std::slice::from_ref(url))).take(MAX_URLS).cloned().collect()
+    urls.iter()
+        .filter(|url| are_valid_urls(std::slice::from_ref(url)))
+        .take(MAX_URLS)
+        .cloned()
+        .collect()
 }

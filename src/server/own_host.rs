@@ -1,4 +1,5 @@
-//! Chooses the addresses at which a server listens for the host of `bind-addr`, and follows their changes.
+//! Chooses the addresses at which a server listens for the host of `bind-addr`, and follows their
+//! changes.
 //!
 //! | an address of the name | the server |
 //! |---|---|
@@ -8,11 +9,19 @@
 //! | is public, and the name had no public address of its IP family at the start | warns, and does not listen there |
 //! | was removed from DNS | keeps listening there while the machine has it |
 //!
-//! Public addresses are restricted because a firewall may not cover them. If clients need certificates, the server listens on a public address too, but not for the metrics, which anyone can read. The name's first public address of an IP family takes effect only after a restart. Any other new address takes effect at once.
+//! Public addresses are restricted because a firewall may not cover them. If clients need
+//! certificates, the server listens on a public address too, but not for the metrics, which anyone
+//! can read. The name's first public address of an IP family takes effect only after a restart. Any
+//! other new address takes effect at once.
 //!
-//! Peers and clients cache an address long after DNS has dropped it, and a lookup may fail. The server therefore stops using an address only when the machine loses it, and never because of DNS.
+//! Peers and clients cache an address long after DNS has dropped it, and a lookup may fail. The
+//! server therefore stops using an address only when the machine loses it, and never because of
+//! DNS.
 //!
-//! Debian maps a machine's own name to the [`DEBIAN_PLACEHOLDER`] 127.0.1.1, which hides the address under which other machines reach it. If the name has no other usable address, the server uses the source addresses of its routes to the seeds. If those are public and clients need no certificate, the server does not start.
+//! Debian maps a machine's own name to the [`DEBIAN_PLACEHOLDER`] 127.0.1.1, which hides the
+//! address under which other machines reach it. If the name has no other usable address, the server
+//! uses the source addresses of its routes to the seeds. If those are public and clients need no
+//! certificate, the server does not start.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, ToSocketAddrs};
@@ -22,14 +31,16 @@ use std::time::Duration;
 use super::error::runtime_failed;
 use crate::rpc::{HostAddresses, routes};
 
-/// The loopback address to which Debian's `/etc/hosts` maps the name of a machine without a permanent IP address.
+/// The loopback address to which Debian's `/etc/hosts` maps the name of a machine without a
+/// permanent IP address.
 const DEBIAN_PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 /// The pause between two lookups of the name while the server runs.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of addresses to listen on. Each takes four file descriptors.
 const MAX_ADDRESSES: usize = 16;
 
-/// The host name of `bind-addr`, and the addresses of this machine on which the server listens for it.
+/// The host name of `bind-addr`, and the addresses of this machine on which the server listens for
+/// it.
 #[derive(Clone, Debug)]
 pub(super) struct OwnHost {
     name: String,
@@ -37,16 +48,19 @@ pub(super) struct OwnHost {
     pub(super) first: IpAddr,
     /// The addresses to listen on. At the start, they begin with `first`.
     pub(super) listening: Vec<IpAddr>,
-    /// The addresses of the name that belong to this machine, but are not listened on because they are public or too many.
+    /// The addresses of the name that belong to this machine, but are not listened on because they
+    /// are public or too many.
     omitted: Vec<IpAddr>,
     /// The result of the last lookup that succeeded.
     resolved: Vec<IpAddr>,
     routes: SeedRoutes,
-    /// The public addresses that were allowed at the start. A later public address is used only if one of these has the same IP family.
+    /// The public addresses that were allowed at the start. A later public address is used only if
+    /// one of these has the same IP family.
     public: Vec<IpAddr>,
 }
 
-/// The routes from this machine to the seeds. They are looked up only if the server's name resolves to the [`DEBIAN_PLACEHOLDER`].
+/// The routes from this machine to the seeds. They are looked up only if the server's name resolves
+/// to the [`DEBIAN_PLACEHOLDER`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeedRoutes {
     /// The `host:port` of each seed.
@@ -65,7 +79,8 @@ impl SeedRoutes {
 }
 
 impl OwnHost {
-    /// Chooses the addresses to listen on among the `resolved` addresses of `name`. `local` has those that belong to this machine, in the same order.
+    /// Chooses the addresses to listen on among the `resolved` addresses of `name`. `local` has
+    /// those that belong to this machine, in the same order.
     ///
     /// # Panics
     /// When `local` is empty.
@@ -80,14 +95,16 @@ impl OwnHost {
         let mut first = primary_address(local).expect("the caller has found an address");
         let mut is_public = !is_private(first);
         if !sources.is_empty() {
-            // Treat the cluster's network as public only if both the name's addresses and the routes to the seeds are public.
+            // Treat the cluster's network as public only if both the name's addresses and the
+            // routes to the seeds are public.
             let others = Vec::from_iter(local.iter().copied().filter(|ip| !ip.is_loopback()));
             is_public = primary_address(&others).is_some_and(|ip| !is_private(ip))
                 && !sources.iter().any(|ip| is_private(*ip));
             first = DEBIAN_PLACEHOLDER;
         }
 
-        // Also include addresses that the machine does not have yet. It may get them shortly after the start, as with SLAAC.
+        // Also include addresses that the machine does not have yet. It may get them shortly after
+        // the start, as with SLAAC.
         let known = resolved.iter().chain(sources).copied().filter(|ip| !ip.is_unspecified());
         let is_allowed = |ip: &IpAddr| (is_public || needs_certificates) && !is_private(*ip);
         let public = known.filter(is_allowed).collect();
@@ -114,7 +131,8 @@ impl OwnHost {
         self.listening.iter().all(IpAddr::is_loopback)
     }
 
-    /// Returns the cause and the fix if the server must not start, because the seeds could reach it only at a public address that it may not listen on.
+    /// Returns the cause and the fix if the server must not start, because the seeds could reach it
+    /// only at a public address that it may not listen on.
     pub(super) fn start_error(&self) -> Option<(String, String)> {
         let source = self.routes.sources.first().filter(|_| self.is_unreachable())?;
         let name = &self.name;
@@ -151,7 +169,9 @@ impl OwnHost {
         }
     }
 
-    /// Publishes the listen addresses to `published`, and starts a thread that keeps them up to date until the process ends. Returns the primary address. If the host is an IP address, only returns that.
+    /// Publishes the listen addresses to `published`, and starts a thread that keeps them up to
+    /// date until the process ends. Returns the primary address. If the host is an IP address, only
+    /// returns that.
     pub(super) fn follow(mut self, published: &HostAddresses) -> Result<IpAddr, String> {
         let first = self.first;
         let published = published.clone();
@@ -191,19 +211,25 @@ impl OwnHost {
         } else if self.listening != before.listening {
             tracing::info!(host, addresses, "the addresses of this server's name have changed");
         }
-        if let Some((cause, fix)) = self.omission_warning().filter(|_| self.omitted != before.omitted) {
+        if let Some((cause, fix)) =
+            self.omission_warning().filter(|_| self.omitted != before.omitted)
+        {
             tracing::warn!("{cause}; {fix}");
         }
     }
 
-    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` checks that this machine has an address.
+    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` checks that
+    /// this machine has an address.
     fn update(&mut self, probe: impl Fn(IpAddr) -> io::Result<()>) {
-        // Only `AddrNotAvailable` means that the address is gone. A probe also fails for lack of file descriptors or ports.
-        let is_gone = |ip| probe(ip).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+        // Only `AddrNotAvailable` means that the address is gone. A probe also fails for lack of
+        // file descriptors or ports.
+        let is_gone =
+            |ip| probe(ip).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         self.listening.retain(|ip| !is_gone(*ip));
 
         self.omitted.clear();
-        // Filtering DNS servers respond with 0.0.0.0. Skip it, because a listener there would accept connections on all addresses.
+        // Filtering DNS servers respond with 0.0.0.0. Skip it, because a listener there would
+        // accept connections on all addresses.
         let is_usable = |ip: &IpAddr| !ip.is_unspecified() && probe(*ip).is_ok();
         let named = Vec::from_iter(self.resolved.iter().copied().filter(is_usable));
         named.iter().for_each(|ip| self.add(*ip));
@@ -212,18 +238,21 @@ impl OwnHost {
             self.routes.sources.clone().into_iter().for_each(|ip| self.add(ip));
         }
 
-        // Sort the list, because name servers rotate their records, and a new order must not be logged as a change.
+        // Sort the list, because name servers rotate their records, and a new order must not be
+        // logged as a change.
         self.omitted.sort_unstable();
         self.omitted.dedup();
     }
 
-    /// Adds an address of this machine to `listening` if that is allowed, and otherwise to `omitted`.
+    /// Adds an address of this machine to `listening` if that is allowed, and otherwise to
+    /// `omitted`.
     fn add(&mut self, ip: IpAddr) {
         if self.listening.contains(&ip) {
             return;
         }
 
-        // Allow a public address only in an IP family that already had one at the start. The firewall may not cover the other family.
+        // Allow a public address only in an IP family that already had one at the start. The
+        // firewall may not cover the other family.
         let has_family = self.public.iter().any(|other| other.is_ipv4() == ip.is_ipv4());
         if (is_private(ip) || has_family) && self.listening.len() < MAX_ADDRESSES {
             self.listening.push(ip);
@@ -235,7 +264,8 @@ impl OwnHost {
 
 /// Returns the primary address among `ips`, which decides whether the name counts as private.
 ///
-/// IPv4 is preferred, although resolvers list IPv6 first. A name that gains an IPv6 address must keep the primary address that its clients already use.
+/// IPv4 is preferred, although resolvers list IPv6 first. A name that gains an IPv6 address must
+/// keep the primary address that its clients already use.
 fn primary_address(ips: &[IpAddr]) -> Option<IpAddr> {
     let preferred = *ips.first()?;
     let is_counterpart = |ip: &IpAddr| {
@@ -244,7 +274,8 @@ fn primary_address(ips: &[IpAddr]) -> Option<IpAddr> {
     Some(ips.iter().copied().find(is_counterpart).unwrap_or(preferred))
 }
 
-/// Returns whether `host` is a name that resolves to Debian's [`DEBIAN_PLACEHOLDER`] as `ip`. Other machines cannot reach the host at that address.
+/// Returns whether `host` is a name that resolves to Debian's [`DEBIAN_PLACEHOLDER`] as `ip`. Other
+/// machines cannot reach the host at that address.
 pub(super) fn is_placeholder(host: &str, ip: IpAddr) -> bool {
     ip == DEBIAN_PLACEHOLDER && host.parse::<IpAddr>().is_err()
 }
@@ -254,7 +285,8 @@ pub(super) fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|addr| addr.ip()).collect())
 }
 
-/// Checks that a socket can be bound to `ip` now. This may also succeed for a floating address that another machine currently holds.
+/// Checks that a socket can be bound to `ip` now. This may also succeed for a floating address that
+/// another machine currently holds.
 pub(super) fn probe(ip: IpAddr) -> io::Result<()> {
     TcpListener::bind((ip, 0)).map(drop)
 }
@@ -268,7 +300,8 @@ pub(super) fn format_ips(ips: &[IpAddr]) -> String {
 pub(super) fn is_private(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
-            // The shared address space of RFC 6598, which clouds and VPNs use like the private ranges of RFC 1918.
+            // The shared address space of RFC 6598, which clouds and VPNs use like the private
+            // ranges of RFC 1918.
             let is_shared = matches!(ip.octets(), [100, 64..=127, ..]);
             ip.is_loopback() || ip.is_link_local() || ip.is_private() || is_shared
         }
@@ -293,7 +326,8 @@ mod tests {
         OwnHost::new("kv", ips(addresses), &ips(addresses), routes, needs_certificates)
     }
 
-    /// Simulates a refresh in which the name resolves to `of_name` and the machine has the addresses `of_machine`.
+    /// Simulates a refresh in which the name resolves to `of_name` and the machine has the
+    /// addresses `of_machine`.
     fn change(own: &mut OwnHost, of_name: &str, of_machine: &str) {
         own.resolved = ips(of_name);
         own.update(|ip| match ips(of_machine).contains(&ip) {

@@ -8,14 +8,19 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::data_dir::{self, RecoveryAnnouncer, DetectedCorruption, DataDirLock, NotStarted, StdFiles};
+use super::data_dir::{
+    self, DataDirLock, DetectedCorruption, NotStarted, RecoveryAnnouncer, StdFiles,
+};
 use super::disk::StdDisk;
 use super::error::{ServeError, cannot_open};
 use super::host::machine::{random_u64, unix_ms};
 use super::names::{HostCache, gossip_hint};
 use super::settings::ServerSettings;
 use super::shared::{ServerPhase, SharedServerState};
-use crate::replica::lifecycle::startup::{AdvertisedAddress, StartDecision, MemberDir, StartOptions, ReplicaStart, PeerSettings, StartSequence, find_member_dir};
+use crate::replica::lifecycle::startup::{
+    AdvertisedAddress, MemberDir, PeerSettings, ReplicaStart, StartDecision, StartOptions,
+    StartSequence, find_member_dir,
+};
 use crate::rpc::ListenerScheme;
 use crate::rpc::peer::PeerConfig;
 use crate::rpc::tls::TlsContext;
@@ -40,7 +45,8 @@ pub(super) struct ServerPlan {
     pub(super) announcer: Option<RecoveryAnnouncer>,
 }
 
-/// A start that has inspected the data directory and decided what to do, but has changed nothing yet.
+/// A start that has inspected the data directory and decided what to do, but has changed nothing
+/// yet.
 pub(super) struct PendingStart {
     pub(super) decision: StartDecision,
     start_options: StartOptions,
@@ -48,30 +54,41 @@ pub(super) struct PendingStart {
 }
 
 impl PendingStart {
-    /// Inspects the data directory and the machine, and decides on the first startup step and the address to advertise.
+    /// Inspects the data directory and the machine, and decides on the first startup step and the
+    /// address to advertise.
     pub(super) fn decide(
         settings: &ServerSettings,
         recovery: Option<replica::RecoveryOrder>,
     ) -> std::io::Result<PendingStart> {
         let start_options = StartOptions { recovery, ..settings.effective().start_options() };
         let hosts = Rc::new(HostCache::default());
-        let decision = StartDecision::read(&StdFiles::new(settings), &start_options, &|host| hosts.local_ips(host))?;
+        let decision = StartDecision::read(&StdFiles::new(settings), &start_options, &|host| {
+            hosts.local_ips(host)
+        })?;
         Ok(PendingStart { decision, start_options, hosts })
     }
 }
 
-/// Locks the data directory, and waits for any in-flight writes of a killed process that used it before. Returns `None` if a signal ends the wait.
-pub(super) fn lock(settings: &ServerSettings, shared: &SharedServerState) -> Result<Option<DataDirLock>, ServeError> {
+/// Locks the data directory, and waits for any in-flight writes of a killed process that used it
+/// before. Returns `None` if a signal ends the wait.
+pub(super) fn lock(
+    settings: &ServerSettings,
+    shared: &SharedServerState,
+) -> Result<Option<DataDirLock>, ServeError> {
     let files = StdFiles::new(settings);
-    let member_dir = find_member_dir(&files, settings.effective().start_options().preferred_member_dir()).map_err(cannot_open)?;
+    let member_dir =
+        find_member_dir(&files, settings.effective().start_options().preferred_member_dir())
+            .map_err(cannot_open)?;
     let member_path = files.path(member_dir.relative_path());
     let lock = data_dir::lock(&settings.data_dir, &member_path)?;
     files.exclude_others();
-    let is_ready = StdDisk::new(&member_path).wait_for_pending_writes(|| shared.has_reached(ServerPhase::Draining));
+    let is_ready = StdDisk::new(&member_path)
+        .wait_for_pending_writes(|| shared.has_reached(ServerPhase::Draining));
     Ok(is_ready.map_err(cannot_open)?.then_some(lock))
 }
 
-/// Executes a decided start in the locked data directory, and returns everything that the server needs to run. `own_ip` is the primary IP address of the server's host, if it listens there.
+/// Executes a decided start in the locked data directory, and returns everything that the server
+/// needs to run. `own_ip` is the primary IP address of the server's host, if it listens there.
 pub(super) fn prepare(
     settings: &ServerSettings,
     PendingStart { decision, start_options, hosts }: PendingStart,
@@ -82,10 +99,17 @@ pub(super) fn prepare(
 ) -> Result<ServerPlan, NotStarted> {
     let configured = start_options.peers.clone();
     let finding = DetectedCorruption::inherited().map(|corruption| corruption.finding);
-    let name_and_hint = |chosen: &AdvertisedAddress| (chosen.addr.clone(), gossip_hint(&chosen.addr, own_ip, &hosts));
+    let name_and_hint = |chosen: &AdvertisedAddress| {
+        (chosen.addr.clone(), gossip_hint(&chosen.addr, own_ip, &hosts))
+    };
     let (name, addr) = name_and_hint(&decision.advertised);
     let startup = StartSequence::new(
-        StartOptions { addr, corruption: finding, rejoin: data_dir::inherited_rejoin(), ..start_options },
+        StartOptions {
+            addr,
+            corruption: finding,
+            rejoin: data_dir::inherited_rejoin(),
+            ..start_options
+        },
         random_u64(),
         unix_ms(),
     )
@@ -124,7 +148,8 @@ pub(super) fn prepare(
         tracing::warn!(%error, "cannot keep etcd from starting with this --wal-dir");
     }
 
-    let ReplicaStart { member_dir, storage, first_ops, recovered, seeds, advertised, .. } = replica_start;
+    let ReplicaStart { member_dir, storage, first_ops, recovered, seeds, advertised, .. } =
+        replica_start;
     let seeds = [settings.member.start_join_addrs.clone(), seeds].concat();
     let address = (advertised, configured);
     Ok(ServerPlan {

@@ -10,10 +10,12 @@ use crate::replica::CatchUpStage;
 /// The delay before the first progress line, and the interval between later ones.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The timer for all progress lines. It is global because the stages of a catch-up run one after another on different threads.
+/// The timer for all progress lines. It is global because the stages of a catch-up run one after
+/// another on different threads.
 static LOG_TIMER: Mutex<ProgressLogTimer> = Mutex::new(ProgressLogTimer(None));
 
-/// The time at which the catch-up began or last logged its progress. `None` if no catch-up is in progress.
+/// The time at which the catch-up began or last logged its progress. `None` if no catch-up is in
+/// progress.
 struct ProgressLogTimer(Option<Instant>);
 
 impl ProgressLogTimer {
@@ -26,17 +28,21 @@ impl ProgressLogTimer {
     }
 }
 
-/// Returns whether a progress line should be logged now, and if so restarts the interval. The first call of a catch-up starts the timer.
+/// Returns whether a progress line should be logged now, and if so restarts the interval. The first
+/// call of a catch-up starts the timer.
 pub(super) fn should_log() -> bool {
     LOG_TIMER.lock().is_ok_and(|mut timer| timer.poll_due(Instant::now()))
 }
 
-/// Logs the replica's catch-up stage if a progress line is due. `None` means that the catch-up is over, and resets the timer.
+/// Logs the replica's catch-up stage if a progress line is due. `None` means that the catch-up is
+/// over, and resets the timer.
 pub(super) fn log_stage(stage: Option<CatchUpStage>) {
     match stage {
         None => LOG_TIMER.lock().into_iter().for_each(|mut timer| timer.0 = None),
         Some(_) if !should_log() => {}
-        Some(CatchUpStage::Receiving(bytes)) => info!(bytes, "receiving a snapshot from the leader"),
+        Some(CatchUpStage::Receiving(bytes)) => {
+            info!(bytes, "receiving a snapshot from the leader")
+        }
         Some(CatchUpStage::Loading(bytes)) => info!(bytes, "loading a snapshot"),
         Some(CatchUpStage::Applying(index)) => info!(applied = index.0, "catching up with the log"),
     }

@@ -1,7 +1,9 @@
 //! Reports that a server is ready, in the two ways that the start scripts of etcd wait for: a line
 //! in the log, and systemd's `Type=notify` (sd_notify(3)).
 //!
-//! systemd aborts a start after 90 s by default, so a large import would be killed and restarted forever. A server therefore extends that timeout while it works on its data. Waiting for a majority still times out, as it does with etcd.
+//! systemd aborts a start after 90 s by default, so a large import would be killed and restarted
+//! forever. A server therefore extends that timeout while it works on its data. Waiting for a
+//! majority still times out, as it does with etcd.
 
 use std::ffi::{OsStr, OsString};
 use std::os::linux::net::SocketAddrExt;
@@ -20,14 +22,16 @@ const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that each extension of systemd's timeout allows for the rest of the start.
 const REMAINING_START_TIME: Duration = Duration::from_secs(90);
 
-/// A guard that keeps extending systemd's start timeout until it is dropped. If it is dropped within a second, no extension is sent.
+/// A guard that keeps extending systemd's start timeout until it is dropped. If it is dropped
+/// within a second, no extension is sent.
 #[must_use]
 pub(super) struct TimeoutExtension {
     _running: mpsc::Sender<()>,
 }
 
 impl TimeoutExtension {
-    /// Starts extending the timeout, or returns `None` without systemd. `wait` is added to each extension, for a wait that is expected after the work.
+    /// Starts extending the timeout, or returns `None` without systemd. `wait` is added to each
+    /// extension, for a wait that is expected after the work.
     pub(super) fn begin(wait: Duration) -> Option<TimeoutExtension> {
         socket().map(|socket| TimeoutExtension::at(socket, wait))
     }
@@ -37,7 +41,8 @@ impl TimeoutExtension {
         let (_running, ended) = mpsc::channel();
         let extend = move || {
             while ended.recv_timeout(EXTENSION_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // Errors are ignored here, because `announce` later logs a socket that does not work.
+                // Errors are ignored here, because `announce` later logs a socket that does not
+                // work.
                 _ = notify(&socket, &message);
             }
         };
@@ -49,7 +54,8 @@ impl TimeoutExtension {
     }
 }
 
-/// Waits until the server has a leader and has caught up, and then reports its readiness once, in the log and to systemd.
+/// Waits until the server has a leader and has caught up, and then reports its readiness once, in
+/// the log and to systemd.
 pub(super) async fn announce(shared: Arc<SharedServerState>) {
     while !shared.serving.load(Ordering::Relaxed) {
         AsyncTimer::new(POLL_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! Retries a blocking operation for a limited time, such as taking a port or a lock that an exiting process still holds.
+//! Retries a blocking operation for a limited time, such as taking a port or a lock that an exiting
+//! process still holds.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -14,20 +14,23 @@ use crate::replica::MAX_MEMBERS;
 use crate::replica::lifecycle::startup::{EffectiveSettings, MemberSettings};
 use crate::runtime::IoBackend;
 use crate::store::TxnLimits;
-use crate::types::{MemberEntry, AdaptiveTiming, host_and_port};
+use crate::types::{AdaptiveTiming, MemberEntry, host_and_port};
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
-/// The maximum length of a `host:port`, in bytes. A DNS name has at most 253 bytes, and a stored member address at most 255.
+/// The maximum length of a `host:port`, in bytes. A DNS name has at most 253 bytes, and a stored
+/// member address at most 255.
 const MAX_ADDR_BYTES: usize = 255;
 /// The maximum number of seed addresses. One seed that responds is enough to join.
 const MAX_JOIN_ADDRS: usize = 64;
 /// The maximum number of executors.
 const MAX_SHARDS: usize = 256;
-/// By default, at most one executor runs for each this many bytes of the memory limit, because each executor has its own memory budgets.
+/// By default, at most one executor runs for each this many bytes of the memory limit, because each
+/// executor has its own memory budgets.
 const MEMORY_BYTES_PER_EXECUTOR: usize = 256 << 20;
 
-/// The tracing target for changes of users and members. These lines are logged regardless of the log level.
+/// The tracing target for changes of users and members. These lines are logged regardless of the
+/// log level.
 pub(super) const CHANGES_TARGET: &str = "mokv::changes";
 
 /// The format of the log on stderr.
@@ -55,9 +58,12 @@ pub struct ServerSettings {
     pub host_whitelist: Vec<String>,
     /// Serves the console at `/ui` on the client port.
     pub console: bool,
-    /// The names and peer URLs of the other initial members that `bootstrap_expect` counts, if they are known. With this list, a majority of them is enough to bootstrap. Only etcd's flags set it.
+    /// The names and peer URLs of the other initial members that `bootstrap_expect` counts, if they
+    /// are known. With this list, a majority of them is enough to bootstrap. Only etcd's flags set
+    /// it.
     pub listed: Vec<(String, Vec<String>)>,
-    /// The resident memory at which writes of new values are rejected, in bytes; 0 means 75% of the memory that this process may use.
+    /// The resident memory at which writes of new values are rejected, in bytes; 0 means 75% of the
+    /// memory that this process may use.
     pub max_memory_bytes: usize,
     /// The maximum number of operations in one list of a transaction.
     pub max_txn_ops: usize,
@@ -65,21 +71,26 @@ pub struct ServerSettings {
     pub max_request_bytes: usize,
     /// The keys for issuing and verifying JWTs. If they are set, a login returns a JWT.
     pub jwt: Option<JwtConfig>,
-    /// If true, calls for keys are rejected until access control is turned on. This applies only to a store that has never had a key.
+    /// If true, calls for keys are rejected until access control is turned on. This applies only to
+    /// a store that has never had a key.
     pub await_auth: bool,
-    /// If true, the metrics are also exported under etcd's names, and JSON log lines also have etcd's fields.
+    /// If true, the metrics are also exported under etcd's names, and JSON log lines also have
+    /// etcd's fields.
     pub etcd_monitoring: bool,
     /// The interval of progress notifications for idle watches, in milliseconds.
     pub watch_progress_ms: u64,
-    /// The idle time after which an HTTP/2 client gets a keepalive ping, in milliseconds; 0 means never.
+    /// The idle time after which an HTTP/2 client gets a keepalive ping, in milliseconds; 0 means
+    /// never.
     pub keepalive_interval_ms: u64,
-    /// The time within which a client must respond to a keepalive ping, in milliseconds; 0 means no limit.
+    /// The time within which a client must respond to a keepalive ping, in milliseconds; 0 means no
+    /// limit.
     pub keepalive_timeout_ms: u64,
     /// The time after which a token expires, counted from its issue or its last use, in seconds.
     pub auth_token_ttl_s: u64,
     /// The bcrypt cost of new passwords.
     pub bcrypt_cost: u32,
-    /// The number of executors that serve clients; 0 means one per core. With `None`, the server chooses it from the cores and the memory limit.
+    /// The number of executors that serve clients; 0 means one per core. With `None`, the server
+    /// chooses it from the cores and the memory limit.
     pub shards: Option<usize>,
     /// The kernel interface for sockets and files.
     pub io: IoBackend,
@@ -87,7 +98,8 @@ pub struct ServerSettings {
     pub log_level: Level,
     /// The format of the log.
     pub log_format: LogFormat,
-    /// Whether keys may appear in the server log. With `None`, only the ranges of compacted watches do.
+    /// Whether keys may appear in the server log. With `None`, only the ranges of compacted watches
+    /// do.
     pub log_keys: Option<bool>,
     /// A call that takes longer is logged, in milliseconds; 0 means never.
     pub slow_call_ms: u64,
@@ -95,7 +107,8 @@ pub struct ServerSettings {
     pub slow_store_ms: u64,
     /// The file of the audit log, or an empty path.
     pub audit_log: PathBuf,
-    /// The time that open calls have to finish when the server stops, in milliseconds. Writes that are still in flight and the leadership transfer then get the same time again.
+    /// The time that open calls have to finish when the server stops, in milliseconds. Writes that
+    /// are still in flight and the leadership transfer then get the same time again.
     pub drain_timeout_ms: u64,
     /// The interval between the leader's heartbeats, in milliseconds.
     pub heartbeat_interval_ms: u64,
@@ -163,7 +176,8 @@ impl ServerSettings {
             ..MemberEntry::default()
         };
 
-        // If peers need a trusted certificate, that certificate already authorizes a server to read all keys, so unexpected servers may join.
+        // If peers need a trusted certificate, that certificate already authorizes a server to read
+        // all keys, so unexpected servers may join.
         let mut member = self.member.clone();
         member.membership.open_joins |= !self.network.are_peers_open();
 
@@ -180,7 +194,8 @@ impl ServerSettings {
         }
     }
 
-    /// Returns the host names under which a browser may reach the client port in plaintext. Some of them include a port.
+    /// Returns the host names under which a browser may reach the client port in plaintext. Some of
+    /// them include a port.
     pub(super) fn browser_hosts(&self) -> Vec<String> {
         let own = [&self.member.node_name, &self.bind_addr, &self.member.advertise_rpc_addr];
         own.into_iter().chain(&self.host_whitelist).cloned().collect()
@@ -197,7 +212,8 @@ impl ServerSettings {
         !self.audit_log.is_empty()
     }
 
-    /// Checks the values, as far as that needs no system calls. [`preflight`](super::preflight) checks the rest.
+    /// Checks the values, as far as that needs no system calls. [`preflight`](super::preflight)
+    /// checks the rest.
     ///
     /// # Errors
     /// Returns the first invalid setting.
@@ -341,7 +357,9 @@ fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Returns the default number of executors. With fewer than four cores it is one: the kernel and the disk threads need the other cores, and passing requests between cores costs more than it gains.
+/// Returns the default number of executors. With fewer than four cores it is one: the kernel and
+/// the disk threads need the other cores, and passing requests between cores costs more than it
+/// gains.
 fn default_executor_count(cores: usize, memory_bytes: usize) -> usize {
     if cores < 4 { 1 } else { cores.min(memory_bytes / MEMORY_BYTES_PER_EXECUTOR).clamp(1, 8) }
 }
@@ -395,7 +413,10 @@ mod tests {
     #[test]
     fn by_default_there_is_an_executor_for_each_core_from_four_to_eight_that_the_memory_allows() {
         let machines = [(3, 8192), (4, 8192), (64, 8192), (8, 768), (8, 100)];
-        assert_eq!(machines.map(|(cores, mib)| default_executor_count(cores, mib << 20)), [1, 4, 8, 3, 1]);
+        assert_eq!(
+            machines.map(|(cores, mib)| default_executor_count(cores, mib << 20)),
+            [1, 4, 8, 3, 1]
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The state that the executors share with each other, and with the threads for signals, health probes and `mokv recover`.
+//! The state that the executors share with each other, and with the threads for signals, health
+//! probes and `mokv recover`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, mpsc};
@@ -23,7 +24,8 @@ const MAX_UNRESPONSIVE: Duration = Duration::from_secs(5);
 pub(super) enum ServerPhase {
     /// The server has loaded the store from the disk, and serves requests.
     Running,
-    /// The server transfers its leadership, rejects new calls so that clients try another member, and finishes the open calls.
+    /// The server transfers its leadership, rejects new calls so that clients try another member,
+    /// and finishes the open calls.
     Draining,
     /// The replica's executor has ended.
     Stopped,
@@ -36,7 +38,8 @@ pub(super) struct SharedServerState {
     pub(super) serving: AtomicBool,
     /// True while the alarm `CORRUPT` is raised.
     pub(super) corrupt: AtomicBool,
-    /// Set once this server was removed from its cluster. The removal is recorded in the data directory after the drain.
+    /// Set once this server was removed from its cluster. The removal is recorded in the data
+    /// directory after the drain.
     pub(super) shutdown_reason: OnceLock<ShutdownReason>,
     /// True once a signal has asked the process to stop.
     pub(super) is_signalled: AtomicBool,
@@ -44,9 +47,11 @@ pub(super) struct SharedServerState {
     pub(super) own_addresses: HostAddresses,
     /// The state of `mokv recover`.
     pub(super) recovery: RecoveryHandoff,
-    /// One token for each [`ServerPhase`]. A token is cancelled when its phase or a later one begins.
+    /// One token for each [`ServerPhase`]. A token is cancelled when its phase or a later one
+    /// begins.
     phases: [CancellationToken; 3],
-    /// The last time at which the replica's executor was seen running, for the liveness probe. `None` until it first reports.
+    /// The last time at which the replica's executor was seen running, for the liveness probe.
+    /// `None` until it first reports.
     seen_running: Mutex<Option<Instant>>,
 }
 
@@ -66,15 +71,19 @@ impl SharedServerState {
         self.phases[phase as usize].is_cancelled()
     }
 
-    /// Returns what a removed server does after its drain. Returns `None` if it was not removed, or if a signal has asked it to stop.
+    /// Returns what a removed server does after its drain. Returns `None` if it was not removed, or
+    /// if a signal has asked it to stop.
     pub(super) fn after_removal(&self) -> Option<&AfterRemoval> {
         match self.shutdown_reason.get()? {
-            ShutdownReason::Removed(after) if !self.is_signalled.load(Ordering::Relaxed) => Some(after),
+            ShutdownReason::Removed(after) if !self.is_signalled.load(Ordering::Relaxed) => {
+                Some(after)
+            }
             _ => None,
         }
     }
 
-    /// Returns the recovery for which this process must restart after its drain. A signal to stop cancels it.
+    /// Returns the recovery for which this process must restart after its drain. A signal to stop
+    /// cancels it.
     pub(super) fn recovery_order(&self) -> Option<&RecoveryOrder> {
         if self.is_signalled.load(Ordering::Relaxed) { None } else { self.recovery.order.get() }
     }
@@ -85,7 +94,8 @@ impl SharedServerState {
             Some(Instant::now());
     }
 
-    /// Returns whether the health probe `probe` passes. All probes fail while the replica's executor hangs.
+    /// Returns whether the health probe `probe` passes. All probes fail while the replica's
+    /// executor hangs.
     pub(super) fn is_healthy(&self, probe: HealthProbe) -> bool {
         let seen = *self.seen_running.lock().expect("no code panics while it holds this lock");
         let is_running = seen.is_some_and(|seen| seen.elapsed() < MAX_UNRESPONSIVE);
@@ -101,28 +111,35 @@ impl SharedServerState {
 /// A recovery plan, or the reason why no recovery is possible.
 type RecoveryPlanResult = Result<RecoveryPlan, RecoveryBlocker>;
 
-/// The values that are exchanged between the thread that handles `mokv recover`, the startup code and the first executor.
+/// The values that are exchanged between the thread that handles `mokv recover`, the startup code
+/// and the first executor.
 #[derive(Debug, Default)]
 pub(super) struct RecoveryHandoff {
-    /// The channel for the next recovery plan. It is set only while a request for a plan is pending.
+    /// The channel for the next recovery plan. It is set only while a request for a plan is
+    /// pending.
     waiter: Mutex<Option<mpsc::Sender<RecoveryPlanResult>>>,
-    /// The recovery that `mokv recover` has ordered. The process drains, and restarts to execute it.
+    /// The recovery that `mokv recover` has ordered. The process drains, and restarts to execute
+    /// it.
     pub(super) order: OnceLock<RecoveryOrder>,
-    /// True once `mokv recover` has reconnected after the restart, and waits for the result of its order.
+    /// True once `mokv recover` has reconnected after the restart, and waits for the result of its
+    /// order.
     pub(super) is_awaited: AtomicBool,
-    /// The result of the recovery: the revision at which the new cluster begins, or the reason why it was not executed.
+    /// The result of the recovery: the revision at which the new cluster begins, or the reason why
+    /// it was not executed.
     pub(super) outcome: OnceLock<Result<Revision, String>>,
 }
 
 impl RecoveryHandoff {
-    /// Asks the first executor for a recovery plan, and returns the channel on which it will arrive.
+    /// Asks the first executor for a recovery plan, and returns the channel on which it will
+    /// arrive.
     pub(super) fn request_plan(&self) -> mpsc::Receiver<RecoveryPlanResult> {
         let (sender, receiver) = mpsc::channel();
         *self.waiter.lock().expect("a panic ends the process") = Some(sender);
         receiver
     }
 
-    /// Calls `plan` if a plan was requested, and sends its result to the requester. If `plan` returns `None`, the request stays pending.
+    /// Calls `plan` if a plan was requested, and sends its result to the requester. If `plan`
+    /// returns `None`, the request stays pending.
     pub(super) fn poll(&self, plan: impl FnOnce() -> Option<RecoveryPlanResult>) {
         let mut waiter = self.waiter.lock().expect("a panic ends the process");
         if let Some(sender) = &*waiter

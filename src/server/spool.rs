@@ -1,6 +1,7 @@
 //! A bounded queue of log lines, between the code that logs and the thread that writes the lines.
 //!
-//! The destination may be closed, full, slow or stuck. None of that may stop or delay the server, so lines that do not fit in the queue or cannot be written are dropped and counted.
+//! The destination may be closed, full, slow or stuck. None of that may stop or delay the server,
+//! so lines that do not fit in the queue or cannot be written are dropped and counted.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +43,8 @@ impl LineSpool {
         if queue.unwritten_bytes + line.len() > self.max_bytes {
             return self.count_dropped(1);
         }
-        // Wake the writer only if it is idle. A busy writer checks the queue again after its current write.
+        // Wake the writer only if it is idle. A busy writer checks the queue again after its
+        // current write.
         if queue.unwritten_bytes == 0 {
             self.changed.notify_all();
         }
@@ -55,12 +57,14 @@ impl LineSpool {
         drop(self.changed.wait_timeout_while(self.queue(), limit, |queue| queue.lines.is_empty()));
     }
 
-    /// Takes the queued lines. They count as unwritten until they are [released](LineSpool::release).
+    /// Takes the queued lines. They count as unwritten until they are
+    /// [released](LineSpool::release).
     pub(super) fn take(&self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.queue().lines)
     }
 
-    /// Frees the queue capacity of taken lines with a total size of `bytes`, after they were written or dropped.
+    /// Frees the queue capacity of taken lines with a total size of `bytes`, after they were
+    /// written or dropped.
     pub(super) fn release(&self, bytes: usize) {
         self.queue().unwritten_bytes -= bytes;
         self.changed.notify_all();
@@ -91,14 +95,16 @@ impl LineSpool {
 /// Starts the thread that writes a spool.
 pub(super) fn spawn(name: &str, write: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     let run = move || {
-        // Block two signals on this thread. A write past the file size limit would kill the process (SIGXFSZ), and a write to the terminal from a background job could suspend it (SIGTTOU).
+        // Block two signals on this thread. A write past the file size limit would kill the process
+        // (SIGXFSZ), and a write to the terminal from a background job could suspend it (SIGTTOU).
         let _ = SigSet::from_iter([Signal::SIGXFSZ, Signal::SIGTTOU]).thread_block();
         write();
     };
     thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
 }
 
-/// Writes `bytes` to `out`, and advances `bytes` past the written part. Writes to the descriptor directly, because a stuck write would hold the lock of `Stderr` forever.
+/// Writes `bytes` to `out`, and advances `bytes` past the written part. Writes to the descriptor
+/// directly, because a stuck write would hold the lock of `Stderr` forever.
 pub(super) fn write_all(out: impl AsFd, bytes: &mut &[u8]) -> Result<(), Errno> {
     while !bytes.is_empty() {
         match rustix::io::write(&out, bytes) {

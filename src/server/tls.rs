@@ -1,4 +1,5 @@
-//! Reloads the TLS certificates for clients and peers when their files change, and derives the warnings about them that the log, the metrics, `status` and `doctor` show.
+//! Reloads the TLS certificates for clients and peers when their files change, and derives the
+//! warnings about them that the log, the metrics, `status` and `doctor` show.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use crate::types::CertificateWarnings;
 
 /// The interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of consecutive failed reloads after which the files count as unusable. A certificate and its key are often replaced one after the other, so a single failure is normal.
+/// The number of consecutive failed reloads after which the files count as unusable. A certificate
+/// and its key are often replaced one after the other, so a single failure is normal.
 const MAX_FAILED_RELOADS: u32 = 3;
 /// The interval at which the log repeats unchanged warnings.
 const WARNING_INTERVAL: Duration = Duration::from_hours(1);
@@ -23,9 +25,11 @@ const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 pub(super) struct TlsContexts {
     pub(super) clients: Option<Arc<TlsContext>>,
     pub(super) peers: Option<Arc<TlsContext>>,
-    /// The advertised client hosts. A warning is logged if the certificate for clients is valid for none of them.
+    /// The advertised client hosts. A warning is logged if the certificate for clients is valid for
+    /// none of them.
     hosts: Vec<String>,
-    /// True if the [`CertificateReloader`] has found that the server could not restart with the current files.
+    /// True if the [`CertificateReloader`] has found that the server could not restart with the
+    /// current files.
     has_unusable_files: Arc<AtomicBool>,
 }
 
@@ -69,7 +73,8 @@ impl TlsContexts {
         })
     }
 
-    /// Starts the thread that reloads changed files and logs the warnings. Does nothing without TLS.
+    /// Starts the thread that reloads changed files and logs the warnings. Does nothing without
+    /// TLS.
     pub(super) fn watch(&self) -> std::io::Result<()> {
         if self.all().next().is_none() {
             return Ok(());
@@ -79,16 +84,19 @@ impl TlsContexts {
         thread::Builder::new().name("mokv-tls".to_owned()).spawn(|| reloader.run()).map(drop)
     }
 
-    /// Returns why peers would reject the peer certificate in use, or `None` if they would accept it or it is self-signed.
+    /// Returns why peers would reject the peer certificate in use, or `None` if they would accept
+    /// it or it is self-signed.
     fn rejection_by_peers(&self) -> Option<String> {
         self.peers.as_ref().filter(|tls| !tls.is_self_signed())?.rejection_by_peers(None)
     }
 }
 
-/// Periodically reloads the certificate and key files, and checks whether the server could restart with them.
+/// Periodically reloads the certificate and key files, and checks whether the server could restart
+/// with them.
 struct CertificateReloader {
     contexts: TlsContexts,
-    /// True if the server has started with a certificate that peers would reject, which a single member may do. Such a certificate then does not count as a problem.
+    /// True if the server has started with a certificate that peers would reject, which a single
+    /// member may do. Such a certificate then does not count as a problem.
     tolerates_rejection: bool,
     /// The error of the last reload, kept so that the same error is logged only once.
     error: Option<String>,
@@ -101,7 +109,13 @@ struct CertificateReloader {
 impl CertificateReloader {
     fn new(contexts: TlsContexts) -> CertificateReloader {
         let tolerates_rejection = contexts.rejection_by_peers().is_some();
-        CertificateReloader { contexts, tolerates_rejection, error: None, problem: None, failed_reload_count: 0 }
+        CertificateReloader {
+            contexts,
+            tolerates_rejection,
+            error: None,
+            problem: None,
+            failed_reload_count: 0,
+        }
     }
 
     fn run(mut self) {
@@ -131,15 +145,18 @@ impl CertificateReloader {
         }
         self.error = error;
 
-        // Ignore errors for a self-signed certificate, because deleting its file is the way to renew it at the next start.
+        // Ignore errors for a self-signed certificate, because deleting its file is the way to
+        // renew it at the next start.
         let mut given = self.contexts.all().zip(results).filter(|(tls, _)| !tls.is_self_signed());
         self.problem = given.find_map(|(_, result)| result.err());
-        // With etcd's flags, a reload accepts a certificate that a start would reject, so check for that separately.
+        // With etcd's flags, a reload accepts a certificate that a start would reject, so check for
+        // that separately.
         if self.problem.is_none() && !self.tolerates_rejection {
             self.problem = self.contexts.rejection_by_peers();
         }
 
-        self.failed_reload_count = if self.problem.is_some() { self.failed_reload_count + 1 } else { 0 };
+        self.failed_reload_count =
+            if self.problem.is_some() { self.failed_reload_count + 1 } else { 0 };
         self.contexts
             .has_unusable_files
             .store(self.failed_reload_count >= MAX_FAILED_RELOADS, Ordering::Relaxed);
@@ -178,7 +195,11 @@ mod tests {
     use crate::rpc::tls::{PeerRule, TlsConfig};
 
     fn start(config: TlsConfig) -> CertificateReloader {
-        CertificateReloader::new(TlsContexts::new(None, Some(TlsContext::load(config, &[]).unwrap().into()), Vec::new()))
+        CertificateReloader::new(TlsContexts::new(
+            None,
+            Some(TlsContext::load(config, &[]).unwrap().into()),
+            Vec::new(),
+        ))
     }
 
     fn warns_after(rounds: u32, reloader: &mut CertificateReloader) -> bool {
@@ -214,7 +235,8 @@ mod tests {
         };
         let reloader = &mut start(config.clone());
 
-        let client = CertificateSubject { common_name: "app".into(), hosts: Vec::new(), is_member: false };
+        let client =
+            CertificateSubject { common_name: "app".into(), hosts: Vec::new(), is_member: false };
         CaFolder(dir.path()).reissue(dir.path(), &client, 1).unwrap();
         assert!(warns_after(MAX_FAILED_RELOADS, reloader));
         assert!(!warns_after(MAX_FAILED_RELOADS, &mut start(config)));

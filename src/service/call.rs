@@ -1,4 +1,5 @@
-//! Defines the protocol between a transport (gRPC or HTTP) and the service, and the state of an open call.
+//! Defines the protocol between a transport (gRPC or HTTP) and the service, and the state of an
+//! open call.
 //!
 //! ```text
 //!   transport                service
@@ -22,11 +23,11 @@ use std::sync::Arc;
 use super::admission::limits::ClientLimits;
 use super::admission::writes::WriteTicket;
 use super::auth::token::CallerCredential;
-use super::context::{CallerAuth, CallState, CallStream, CallWrite};
+use super::context::{CallState, CallStream, CallWrite, CallerAuth};
 use super::error::Error;
 use super::handlers::txn_admission;
 use super::methods::{AccessLevel, Method, Request, Response};
-use super::record::{ClientIdentity, CallTimes, CallTrace};
+use super::record::{CallTimes, CallTrace, ClientIdentity};
 use super::user_agent::ClientQuirk;
 use crate::replica::WriteKind;
 use crate::store::TxnLimits;
@@ -34,7 +35,8 @@ use crate::types::{EncodedTxn, StoreFormat, UserId};
 
 /// The assumed time for a response to reach its client.
 const RESPONSE_TRANSIT_MS: u64 = 200;
-/// The maximum time for which `GetServers` waits for a leader. The resolver in the client of mökv's Go predecessor allows 5 s.
+/// The maximum time for which `GetServers` waits for a leader. The resolver in the client of mökv's
+/// Go predecessor allows 5 s.
 const LEADER_WAIT_MS: u64 = 4_000;
 
 /// The caller of a method, and the options of the call.
@@ -48,14 +50,16 @@ pub struct CallHead {
     pub credential: CallerCredential,
     /// The time until the client's deadline. The transport enforces it.
     pub timeout_ms: Option<u64>,
-    /// Fails the call if the member has had no leader for some time. This is etcd's `hasleader` option.
+    /// Fails the call if the member has had no leader for some time. This is etcd's `hasleader`
+    /// option.
     pub requires_leader: bool,
-    /// The transport cannot [share](super::EncodeResponse::put_sharing) values with the store, and sends each
-    /// message of a stream whole.
+    /// The transport cannot [share](super::EncodeResponse::put_sharing) values with the store, and
+    /// sends each message of a stream whole.
     pub copies_values: bool,
     /// True if the call arrived in a pipeline, which rejects large responses.
     pub is_pipelined: bool,
-    /// The latest format of mökv backups that the client can read. With `None`, a backup is sent in etcd's format.
+    /// The latest format of mökv backups that the client can read. With `None`, a backup is sent in
+    /// etcd's format.
     pub backup_format: Option<StoreFormat>,
     /// The client's address, certificate name and user agent, for logs and statistics.
     pub identity: Option<Arc<ClientIdentity>>,
@@ -72,7 +76,8 @@ impl CallHead {
     }
 }
 
-/// A request with its head. The transport keeps a reference until the call ends, so that the request is freed on the connection's executor and not on the service's.
+/// A request with its head. The transport keeps a reference until the call ends, so that the
+/// request is freed on the connection's executor and not on the service's.
 #[derive(Debug)]
 pub struct CallEnvelope {
     /// The caller and the options.
@@ -84,7 +89,8 @@ pub struct CallEnvelope {
 }
 
 impl CallEnvelope {
-    /// Prepares a request for the service. Does the work that needs no service state, so that it runs on the connection's executor.
+    /// Prepares a request for the service. Does the work that needs no service state, so that it
+    /// runs on the connection's executor.
     #[must_use]
     pub fn new(head: CallHead, request: Request, limits: TxnLimits) -> Arc<CallEnvelope> {
         let encoded_txn = match &request {
@@ -123,9 +129,11 @@ impl CallEnvelope {
 pub enum CallInput {
     /// A call begins.
     Open(Arc<CallEnvelope>),
-    /// The transport has rejected a request. The service only records the rejection, and ends the call.
+    /// The transport has rejected a request. The service only records the rejection, and ends the
+    /// call.
     Rejected(Box<(CallHead, Method, Error)>),
-    /// The client's next messages on a two-way stream. An empty list means that the client has finished sending.
+    /// The client's next messages on a two-way stream. An empty list means that the client has
+    /// finished sending.
     Messages(Vec<Request>),
     /// The client has taken the response of [`CallOutput::More`].
     Credit,
@@ -133,7 +141,8 @@ pub enum CallInput {
     Drain,
     /// The client has taken the last response, or no longer waits for it.
     Close,
-    /// Like [`CallInput::Close`], but also states that the client has not received the last response and never will.
+    /// Like [`CallInput::Close`], but also states that the client has not received the last
+    /// response and never will.
     Cancel,
 }
 
@@ -153,14 +162,16 @@ pub enum CallOutput {
     Receive,
     /// Send this final response and report success. Then pass [`CallInput::Close`] to the service.
     Last(Response),
-    /// The call has ended. Unless the transport has already closed it, send the response, if any, and report the result.
+    /// The call has ended. Unless the transport has already closed it, send the response, if any,
+    /// and report the result.
     End(Result<Option<Response>, Error>),
 }
 
 /// The service's state of one open call.
 pub(super) struct ServiceCall {
     pub(super) envelope: Arc<CallEnvelope>,
-    /// The stream that the handler returned. Once it is set, the service runs it instead of the handler.
+    /// The stream that the handler returned. Once it is set, the service runs it instead of the
+    /// handler.
     pub(super) stream: Option<Box<dyn CallStream<Request, Response>>>,
     pub(super) state: CallState,
     pub(super) wait: CallWait,
@@ -168,11 +179,13 @@ pub(super) struct ServiceCall {
     pub(super) ticket: Option<WriteTicket>,
     /// The time at which the current wait times out, if it has a timeout.
     pub(super) timer_ms: Option<u64>,
-    /// True if the transport or the service has closed the call. The call then ends as soon as its current wait does.
+    /// True if the transport or the service has closed the call. The call then ends as soon as its
+    /// current wait does.
     pub(super) is_closed: bool,
     /// The result of a closed call whose stream needs more time slices to free its state.
     pub(super) result: Option<Box<Result<Option<Response>, Error>>>,
-    /// True while [`CallOutput::Receive`] is outstanding, and after the client's last message. No further `Receive` is sent then.
+    /// True while [`CallOutput::Receive`] is outstanding, and after the client's last message. No
+    /// further `Receive` is sent then.
     pub(super) is_receiving: bool,
     pub(super) opened_ms: u64,
     pub(super) trace: CallTrace,
@@ -180,23 +193,31 @@ pub(super) struct ServiceCall {
 
 impl ServiceCall {
     /// Creates a call whose handler has not run.
-    pub(super) fn new(envelope: Arc<CallEnvelope>, limits: &ClientLimits, now_ms: u64) -> ServiceCall {
+    pub(super) fn new(
+        envelope: Arc<CallEnvelope>,
+        limits: &ClientLimits,
+        now_ms: u64,
+    ) -> ServiceCall {
         let CallEnvelope { head, request, .. } = &*envelope;
         let wait_ms = wait_ms(head.timeout_ms, limits);
         let keeps_server_list =
             request.method() == Method::GetServers && head.has_quirk(ClientQuirk::KeepsServerList);
-        let wait_ms =
-            if keeps_server_list { wait_ms.min(LEADER_WAIT_MS) } else { wait_ms };
+        let wait_ms = if keeps_server_list { wait_ms.min(LEADER_WAIT_MS) } else { wait_ms };
 
         let state = CallState {
             client: head.client,
-            port: head.identity.as_ref().and_then(|source| source.addr).map_or(0, |addr| addr.port()),
+            port: head
+                .identity
+                .as_ref()
+                .and_then(|source| source.addr)
+                .map_or(0, |addr| addr.port()),
             give_up_ms: now_ms.saturating_add(wait_ms),
             has_read_index: false,
             is_txn_encoded: envelope.is_txn_encoded(),
             drops_cancel_reasons: request.method() == Method::Watch
                 && head.has_quirk(ClientQuirk::DropsCancelReasons),
-            checks_lineage: request.method() == Method::Watch && head.has_quirk(ClientQuirk::ChecksLineage),
+            checks_lineage: request.method() == Method::Watch
+                && head.has_quirk(ClientQuirk::ChecksLineage),
             keeps_server_list,
             copies_values: head.copies_values,
             is_pipelined: head.is_pipelined,
@@ -227,15 +248,22 @@ impl ServiceCall {
         }
     }
 
-    /// Creates a call for another request of the same caller, as if it had waited together with this call. It copies the current wait and the measured times.
-    pub(super) fn new_sibling(&self, envelope: Arc<CallEnvelope>, limits: &ClientLimits) -> ServiceCall {
+    /// Creates a call for another request of the same caller, as if it had waited together with
+    /// this call. It copies the current wait and the measured times.
+    pub(super) fn new_sibling(
+        &self,
+        envelope: Arc<CallEnvelope>,
+        limits: &ClientLimits,
+    ) -> ServiceCall {
         let mut call = ServiceCall::new(envelope, limits, self.opened_ms);
         call.wait = self.wait;
 
-        // The permission check of `self` covered only its own keys, so the new call must be checked again.
+        // The permission check of `self` covered only its own keys, so the new call must be checked
+        // again.
         call.state.caller = CallerAuth { checked_version: None, ..self.state.caller };
 
-        call.trace.times = CallTimes { request_ms: call.trace.times.request_ms, ..self.trace.times };
+        call.trace.times =
+            CallTimes { request_ms: call.trace.times.request_ms, ..self.trace.times };
         call.trace.since_ms = self.trace.since_ms;
         call.trace.behind_ms = self.trace.behind_ms;
         call
@@ -263,7 +291,8 @@ pub(super) enum CallWait {
     TimeSlice,
     /// Waits until the call's timer expires.
     Sleep,
-    /// Waits until the client sends a message, one of the call's watchers is woken, or the timer expires.
+    /// Waits until the client sends a message, one of the call's watchers is woken, or the timer
+    /// expires.
     Idle,
     /// The watch stream is offloaded: the worker that has its connection sends its events.
     Offloaded,
@@ -275,7 +304,10 @@ pub(super) enum CallWait {
     Close,
 }
 
-/// Returns how long a call with this timeout may wait. The wait ends slightly before the deadline, so that the client gets a definite error instead of a timeout with an unknown outcome.
+/// Returns how long a call with this timeout may wait. The wait ends slightly before the deadline,
+/// so that the client gets a definite error instead of a timeout with an unknown outcome.
 pub(super) fn wait_ms(timeout_ms: Option<u64>, limits: &ClientLimits) -> u64 {
-    timeout_ms.map_or(limits.max_wait_ms, |timeout_ms| timeout_ms - RESPONSE_TRANSIT_MS.min(timeout_ms / 4))
+    timeout_ms.map_or(limits.max_wait_ms, |timeout_ms| {
+        timeout_ms - RESPONSE_TRANSIT_MS.min(timeout_ms / 4)
+    })
 }

@@ -2,10 +2,12 @@
 
 use std::ops::RangeInclusive;
 
-/// The executor that runs the service. It has the whole store, so it keeps no shard with a copy of the keys.
+/// The executor that runs the service. It has the whole store, so it keeps no shard with a copy of
+/// the keys.
 pub const SERVICE_EXECUTOR: usize = 0;
 
-/// Identifies a call. The executor of the call's connection chooses the slot. After the call has ended, the slot may be reused with the next generation.
+/// Identifies a call. The executor of the call's connection chooses the slot. After the call has
+/// ended, the slot may be reused with the next generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId {
     /// The executor of the call's connection.

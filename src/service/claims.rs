@@ -1,6 +1,9 @@
-//! Tracks the claims that this process's `Lock` and `Campaign` calls have on keys in a lock's queue (`store/lease/lock_claims.rs`).
+//! Tracks the claims that this process's `Lock` and `Campaign` calls have on keys in a lock's queue
+//! (`store/lease/lock_claims.rs`).
 //!
-//! A call that ends without the lock must withdraw its claim, or its key would block the queue. The withdrawal outlives the call, and is retried after any failure until it is applied. The same mechanism revokes the lease of a failed put with a TTL (`handlers/key_ttl.rs`).
+//! A call that ends without the lock must withdraw its claim, or its key would block the queue. The
+//! withdrawal outlives the call, and is retried after any failure until it is applied. The same
+//! mechanism revokes the lease of a failed put with a TTL (`handlers/key_ttl.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -16,7 +19,8 @@ const MAX_WITHDRAWALS: usize = 1 << 16;
 const RETRY_MS: u64 = 20;
 /// The most withdrawals that are repeated at once.
 const MAX_RETRIES: usize = 1 << 10;
-/// The `executor` in the pseudo call id under which a withdrawal is proposed. No real call has this executor.
+/// The `executor` in the pseudo call id under which a withdrawal is proposed. No real call has this
+/// executor.
 const NO_EXECUTOR: u16 = u16::MAX;
 
 #[derive(Default)]
@@ -44,11 +48,13 @@ impl ClaimTracker {
         Some(id)
     }
 
-    /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the lock. That is the case if the call has ended without a pending withdrawal.
+    /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the
+    /// lock. That is the case if the call has ended without a pending withdrawal.
     pub(super) fn oldest_granted(&self, ids: &[u64]) -> Option<u64> {
         let own_ids = self.own_ids.as_ref()?;
         let id = *ids.get(ids.partition_point(|id| id < own_ids.start()))?;
-        let may_end = self.open_ids.contains(&id) || self.withdrawals.contains_key(&reply_handle(id));
+        let may_end =
+            self.open_ids.contains(&id) || self.withdrawals.contains_key(&reply_handle(id));
         (own_ids.contains(&id) && !may_end).then_some(id)
     }
 
@@ -61,7 +67,8 @@ impl ClaimTracker {
         now_ms: u64,
     ) {
         self.open_ids.remove(&id);
-        // Propose as the server: the caller may have lost its permission, and its key would then block the queue.
+        // Propose as the server: the caller may have lost its permission, and its key would then
+        // block the queue.
         if let Some(command) = withdrawal.map(|command| command.with_user(UserId::SERVER)) {
             self.withdrawals.insert(reply_handle(id), command.clone());
             replica.request_write(reply_handle(id), command, now_ms);

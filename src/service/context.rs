@@ -1,6 +1,8 @@
 //! Defines the interface between a handler and the service.
 //!
-//! A handler is a function from its request to its response. To wait, it returns a [`Suspend`] with `?`. When the wait is over, the service runs the handler again from the start, and the same step then succeeds:
+//! A handler is a function from its request to its response. To wait, it returns a [`Suspend`] with
+//! `?`. When the wait is over, the service runs the handler again from the start, and the same step
+//! then succeeds:
 //!
 //! ```text
 //!   fn get(request, cx) -> HandlerResult<Response> {
@@ -9,15 +11,17 @@
 //!   }
 //! ```
 //!
-//! So a handler needs no state besides its request, and must have no side effect before its last wait. A call that needs state returns a [`CallStream`].
+//! So a handler needs no state besides its request, and must have no side effect before its last
+//! wait. A call that needs state returns a [`CallStream`].
 //!
-//! As a result, a read or put of one key through etcd's API allocates nothing in the service. A write that was dropped from the log is retried by simply running its handler again.
+//! As a result, a read or put of one key through etcd's API allocates nothing in the service. A
+//! write that was dropped from the log is retried by simply running its handler again.
 
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::admission::budget::{FairBudget, BudgetPermit};
+use super::admission::budget::{BudgetPermit, FairBudget};
 use super::admission::limits::ClientLimits;
 use super::admission::renewals::DeferredRenewals;
 use super::auth::jwt::JwtKeys;
@@ -26,12 +30,12 @@ use super::auth::token::AuthCache;
 pub use super::call_id::CallId;
 use super::claims::ClaimTracker;
 use super::error::Error;
-use super::offload::{OffloadedWatchers, OffloadedStreams};
+use super::offload::{OffloadedStreams, OffloadedWatchers};
 use super::watchers::WatcherRegistry;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::replica::{Replica, NotReadyReason};
+use crate::replica::{NotReadyReason, Replica};
 use crate::store::{ApplyOutcome, AuthError, CommandEffect, EventFilter, UserPermissions};
-use crate::types::{Command, StoreFormat, Revision, UserId};
+use crate::types::{Command, Revision, StoreFormat, UserId};
 
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
@@ -46,7 +50,8 @@ pub(super) type HandlerResult<T> = Result<T, Suspend>;
 ///
 /// Handlers return this as their error, so that `?` passes on both failures and waits.
 pub(super) enum Suspend {
-    /// Ends the call with this error. It is the only variant after which the call does not continue.
+    /// Ends the call with this error. It is the only variant after which the call does not
+    /// continue.
     Fail(Error),
     /// Waits until the store has all writes that were committed before now.
     WaitForReadIndex,
@@ -56,13 +61,16 @@ pub(super) enum Suspend {
     WaitForJob(AuthJob),
     /// Waits until the call is granted this amount of a budget.
     WaitForBudget(BudgetKind, usize),
-    /// Yields the executor. The call runs again in a new time slice, after Raft and other clients have run.
+    /// Yields the executor. The call runs again in a new time slice, after Raft and other clients
+    /// have run.
     Yield,
     /// Waits for this many milliseconds.
     Sleep(u64),
-    /// Waits until the client sends a message, one of the call's watchers is woken, or the optional deadline passes. The call releases all its budgets meanwhile.
+    /// Waits until the client sends a message, one of the call's watchers is woken, or the optional
+    /// deadline passes. The call releases all its budgets meanwhile.
     WaitForEvent(Option<u64>),
-    /// Hands a watch stream to the worker that has its connection. That worker sends the events, at most until the given time.
+    /// Hands a watch stream to the worker that has its connection. That worker sends the events, at
+    /// most until the given time.
     OffloadToWorker(OffloadedWatchers, u64),
 }
 
@@ -79,7 +87,8 @@ impl<E: Into<Error>> From<E> for Suspend {
     }
 }
 
-/// Names one of the service's budgets. A call acquires budgets in the order of these variants, so that calls cannot deadlock.
+/// Names one of the service's budgets. A call acquires budgets in the order of these variants, so
+/// that calls cannot deadlock.
 #[derive(Clone, Copy)]
 pub(super) enum BudgetKind {
     PasswordJobs,
@@ -92,7 +101,8 @@ pub(super) enum BudgetKind {
 
 const BUDGET_COUNT: usize = BudgetKind::ResponseBytes as usize + 1;
 
-/// A call's permit for each budget, indexed by [`BudgetKind`]. It is `None` for the many calls that need no budget.
+/// A call's permit for each budget, indexed by [`BudgetKind`]. It is `None` for the many calls that
+/// need no budget.
 pub(super) type CallPermits = Option<Box<[BudgetPermit; BUDGET_COUNT]>>;
 
 /// A response, or the stream that produces it. `Q` is the type of the client's messages.
@@ -107,12 +117,15 @@ impl<Q, R> From<R> for HandlerReply<Q, R> {
     }
 }
 
-/// The state of a call that runs over several time slices. `Q` is the type of the client's messages, and `R` that of the responses.
+/// The state of a call that runs over several time slices. `Q` is the type of the client's
+/// messages, and `R` that of the responses.
 pub(super) trait CallStream<Q, R> {
-    /// Does one time slice of work. It is called only after the client has taken the previous response.
+    /// Does one time slice of work. It is called only after the client has taken the previous
+    /// response.
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>>;
 
-    /// Returns whether the stream is ready for more messages from its client. Once it has returned true, the messages may arrive at any later time.
+    /// Returns whether the stream is ready for more messages from its client. Once it has returned
+    /// true, the messages may arrive at any later time.
     fn accepts_messages(&self) -> bool {
         false
     }
@@ -122,12 +135,14 @@ pub(super) trait CallStream<Q, R> {
 
     /// Notifies the stream that the call must end with `cause`.
     ///
-    /// Returns true if the stream has final responses to send, after which it must fail with `cause` itself. If it returns false, the service ends the call at once.
+    /// Returns true if the stream has final responses to send, after which it must fail with
+    /// `cause` itself. If it returns false, the service ends the call at once.
     fn begin_drain(&mut self, _cause: &Error, _cx: &HandlerContext<'_>) -> bool {
         false
     }
 
-    /// Frees about `max_items` keys or watchers of a call that is ending. Returns false if more are left, and is then called again in a later time slice.
+    /// Frees about `max_items` keys or watchers of a call that is ending. Returns false if more are
+    /// left, and is then called again in a later time slice.
     fn free_some(&mut self, _max_items: usize, _cx: &mut HandlerContext<'_>) -> bool {
         true
     }
@@ -157,7 +172,8 @@ pub(super) struct SharedHandlerState {
     pub(super) jwt: Option<Arc<JwtKeys>>,
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
-    /// The last time at which this member knew a leader. It becomes `None` once the leader has been missing for longer than an election takes.
+    /// The last time at which this member knew a leader. It becomes `None` once the leader has been
+    /// missing for longer than an election takes.
     pub(super) leader_seen_ms: Option<u64>,
     pub(super) auth_cache: RefCell<AuthCache>,
     /// The number of failed password checks since the queue for those checks was last empty.
@@ -165,20 +181,24 @@ pub(super) struct SharedHandlerState {
     pub(super) claims: RefCell<ClaimTracker>,
     pub(super) offloaded: RefCell<OffloadedStreams>,
     pub(super) renewals: RefCell<DeferredRenewals>,
-    /// The watches that the running stream has rejected for lack of permission or memory. The service logs them after the run.
+    /// The watches that the running stream has rejected for lack of permission or memory. The
+    /// service logs them after the run.
     pub(super) rejected_watches: RefCell<Vec<(EventFilter, Error)>>,
-    /// The watches that the running stream has ended as compacted. The service logs them after the run.
+    /// The watches that the running stream has ended as compacted. The service logs them after the
+    /// run.
     pub(super) compacted_watches: RefCell<Vec<EventFilter>>,
 }
 
 /// The result of the last check of a call's credential.
 #[derive(Clone, Copy)]
 pub(super) struct CallerAuth {
-    /// The authenticated user, or [`UserId::NOBODY`] without access control. Only a watch stream keeps running if this is an error.
+    /// The authenticated user, or [`UserId::NOBODY`] without access control. Only a watch stream
+    /// keeps running if this is an error.
     pub(super) user: Result<UserId, AuthError>,
     /// True if the credential has passed a check at any time during this call.
     pub(super) was_valid: bool,
-    /// The version of the users and roles at the last check. The call is checked again if this is `None` or out of date.
+    /// The version of the users and roles at the last check. The call is checked again if this is
+    /// `None` or out of date.
     pub(super) checked_version: Option<u64>,
 }
 
@@ -187,30 +207,37 @@ impl CallerAuth {
         CallerAuth { user: Ok(UserId::NOBODY), was_valid: false, checked_version: None };
 }
 
-/// The state of a call that persists between runs of its handler: the client's properties, the results of finished waits, and the budgets that it holds.
+/// The state of a call that persists between runs of its handler: the client's properties, the
+/// results of finished waits, and the budgets that it holds.
 pub(super) struct CallState {
     pub(super) client: IpAddr,
     /// The client's port, which distinguishes the connections of one address.
     pub(super) port: u16,
-    /// The time at which the call stops waiting. It precedes the client's deadline, so that the client gets a definite error.
+    /// The time at which the call stops waiting. It precedes the client's deadline, so that the
+    /// client gets a definite error.
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
     /// The request is a transaction that the transport has checked and encoded.
     pub(super) is_txn_encoded: bool,
     pub(super) copies_values: bool,
     pub(super) is_pipelined: bool,
-    /// True if the server made this call itself, for a page such as `/readyz`. The keys that it reads are ignored.
+    /// True if the server made this call itself, for a page such as `/readyz`. The keys that it
+    /// reads are ignored.
     pub(super) is_health_check: bool,
-    /// True if the caller is etcd's Go client, which hides the server's reason when an established watch is cancelled.
+    /// True if the caller is etcd's Go client, which hides the server's reason when an established
+    /// watch is cancelled.
     pub(super) drops_cancel_reasons: bool,
-    /// True if the caller is mökv's own client. It needs old revisions to detect a rolled-back cluster, so its watches must not resume below the compacted revision.
+    /// True if the caller is mökv's own client. It needs old revisions to detect a rolled-back
+    /// cluster, so its watches must not resume below the compacted revision.
     pub(super) checks_lineage: bool,
-    /// True if the caller of `GetServers` may cache the response until one of its connections breaks.
+    /// True if the caller of `GetServers` may cache the response until one of its connections
+    /// breaks.
     pub(super) keeps_server_list: bool,
     pub(super) backup_format: Option<StoreFormat>,
     /// The result of the call's write, from its application until the handler takes it.
     pub(super) applied: Option<ApplyOutcome>,
-    /// The revision after the call's write. It is set only if the write was executed and its response needs more time slices.
+    /// The revision after the call's write. It is set only if the write was executed and its
+    /// response needs more time slices.
     pub(super) executed_at: Option<Revision>,
     /// True while the call's last command is in flight, or if its outcome is unknown.
     pub(super) is_write_unresolved: bool,
@@ -228,14 +255,16 @@ pub(super) struct HandlerContext<'a> {
     pub(super) shared: &'a SharedHandlerState,
     pub(super) id: CallId,
     pub(super) state: &'a mut CallState,
-    /// True if this run was scheduled from the run queue. Otherwise the handler may do only a little work.
+    /// True if this run was scheduled from the run queue. Otherwise the handler may do only a
+    /// little work.
     pub(super) has_time_slice: bool,
     pub(super) now_ms: u64,
 }
 
 impl SharedHandlerState {
     pub(super) fn new(limits: ClientLimits, jwt: Option<Arc<JwtKeys>>) -> SharedHandlerState {
-        let ClientLimits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
+        let ClientLimits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } =
+            limits;
         SharedHandlerState {
             limits,
             budgets: [
@@ -267,7 +296,9 @@ impl SharedHandlerState {
 
     /// Returns the reason why clients should not be sent to this server, if there is one.
     pub(super) fn not_ready_reason(&self, replica: &Replica<CallId>) -> Option<NotReadyReason> {
-        self.draining_since_ms.map(|_| NotReadyReason::Stopping).or_else(|| replica.not_ready_reason())
+        self.draining_since_ms
+            .map(|_| NotReadyReason::Stopping)
+            .or_else(|| replica.not_ready_reason())
     }
 
     /// Returns whether readiness probes pass.
@@ -275,7 +306,8 @@ impl SharedHandlerState {
         self.draining_since_ms.is_none() && replica.is_ready()
     }
 
-    /// Tracks whether this member has a leader. Returns true once per outage, when the leader has been missing for longer than an election takes.
+    /// Tracks whether this member has a leader. Returns true once per outage, when the leader has
+    /// been missing for longer than an election takes.
     pub(super) fn detect_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
         let has_leader = replica.raft().leadership().1.is_some();
         if has_leader || self.leader_seen_ms.is_some() && replica.is_electing(now_ms) {
@@ -286,12 +318,15 @@ impl SharedHandlerState {
         self.leader_seen_ms.take_if(|at_ms| now_ms >= *at_ms + limit_ms).is_some()
     }
 
-    /// Continues a shutdown, if one has begun, by transferring leadership. If there is no leader when the handover time ends, stops the replica, so that waiting calls fail instead of delaying the shutdown.
+    /// Continues a shutdown, if one has begun, by transferring leadership. If there is no leader
+    /// when the handover time ends, stops the replica, so that waiting calls fail instead of
+    /// delaying the shutdown.
     pub(super) fn continue_shutdown(&self, replica: &mut Replica<CallId>, now_ms: u64) {
         let Some(ends_ms) = self.handover_ends_ms(replica) else { return };
         replica.announce_stop();
         if replica.raft().leadership().1.is_some() {
-            // The error is ignored: the transfer is rejected on a follower, and while another transfer is running.
+            // The error is ignored: the transfer is rejected on a follower, and while another
+            // transfer is running.
             let _ = replica.transfer_leadership(None, now_ms);
         } else if now_ms >= ends_ms {
             replica.input(crate::replica::ReplicaInput::Stop, now_ms);
@@ -305,12 +340,15 @@ impl SharedHandlerState {
 }
 
 impl CallState {
-    /// Returns a short sleep, after which the handler runs again, or `error` if the call has no time left.
+    /// Returns a short sleep, after which the handler runs again, or `error` if the call has no
+    /// time left.
     pub(super) fn sleep_or_fail(&self, error: Error, now_ms: u64) -> Suspend {
         if now_ms < self.give_up_ms { Suspend::Sleep(POLL_MS) } else { error.into() }
     }
 
-    /// Returns the error to report for a stream that ends because of `cause`. If the call's write was already executed, the error says so, because the client must not take it for a rejection.
+    /// Returns the error to report for a stream that ends because of `cause`. If the call's write
+    /// was already executed, the error says so, because the client must not take it for a
+    /// rejection.
     pub(super) fn final_error(&self, cause: Error) -> Error {
         match self.executed_at {
             Some(at) if cause != Error::Unsent => Error::PrevKvsUnsent(at.0, cause.reason()),
@@ -318,24 +356,34 @@ impl CallState {
         }
     }
 
-    /// Lets other calls use this call's budgets, until [`resume_permits`](CallState::resume_permits).
+    /// Lets other calls use this call's budgets, until
+    /// [`resume_permits`](CallState::resume_permits).
     pub(super) fn suspend_permits(&mut self) {
-        self.permits.iter_mut().flat_map(|permits| permits.iter_mut()).for_each(BudgetPermit::suspend);
+        self.permits
+            .iter_mut()
+            .flat_map(|permits| permits.iter_mut())
+            .for_each(BudgetPermit::suspend);
     }
 
-    /// Acquires the suspended budgets again. Returns false if the call would have to wait for one of them.
+    /// Acquires the suspended budgets again. Returns false if the call would have to wait for one
+    /// of them.
     pub(super) fn resume_permits(&mut self) -> bool {
         self.permits.iter_mut().flat_map(|permits| permits.iter_mut()).all(BudgetPermit::resume)
     }
 
-    pub(super) fn permit(&mut self, resource: BudgetKind, shared: &SharedHandlerState) -> &mut BudgetPermit {
+    pub(super) fn permit(
+        &mut self,
+        resource: BudgetKind,
+        shared: &SharedHandlerState,
+    ) -> &mut BudgetPermit {
         let empty = || Box::new(shared.budgets.each_ref().map(|budget| budget.permit(self.client)));
         &mut self.permits.get_or_insert_with(empty)[resource as usize]
     }
 }
 
 impl HandlerContext<'_> {
-    /// Waits until the store may be read. A linearizable read waits for a read index. A stale read needs no quorum, and either succeeds or fails at once.
+    /// Waits until the store may be read. A linearizable read waits for a read index. A stale read
+    /// needs no quorum, and either succeeds or fails at once.
     pub(super) fn wait_until_readable(&mut self, is_stale: bool) -> HandlerResult<()> {
         if is_stale {
             if !self.state.is_health_check {
@@ -354,19 +402,28 @@ impl HandlerContext<'_> {
         self.wait_until_caught_up()
     }
 
-    /// Fails unless this member has caught up with a leader since it started. Unlike a read, this succeeds while the member rejects client calls, so status requests use it.
+    /// Fails unless this member has caught up with a leader since it started. Unlike a read, this
+    /// succeeds while the member rejects client calls, so status requests use it.
     pub(super) fn require_caught_up(&self) -> HandlerResult<()> {
         self.replica.has_caught_up().ok_or(Error::NotCaughtUp.into())
     }
 
-    /// Waits while the store is incomplete, as when a snapshot is replacing it. That may begin between two runs of a handler.
+    /// Waits while the store is incomplete, as when a snapshot is replacing it. That may begin
+    /// between two runs of a handler.
     pub(super) fn wait_until_caught_up(&self) -> HandlerResult<()> {
-        if self.replica.has_caught_up() { Ok(()) } else { Err(self.sleep_or_fail(Error::NotCaughtUp)) }
+        if self.replica.has_caught_up() {
+            Ok(())
+        } else {
+            Err(self.sleep_or_fail(Error::NotCaughtUp))
+        }
     }
 
-    /// Fails unless the store has at least `format`, because a member of an older release could not apply a command that needs it.
+    /// Fails unless the store has at least `format`, because a member of an older release could not
+    /// apply a command that needs it.
     ///
-    /// A leader of this release upgrades the store to an [automatic](StoreFormat::AUTOMATIC) format by itself, so the call waits for that. Advising the operator to finalize the upgrade would needlessly rule out a rollback.
+    /// A leader of this release upgrades the store to an [automatic](StoreFormat::AUTOMATIC) format
+    /// by itself, so the call waits for that. Advising the operator to finalize the upgrade would
+    /// needlessly rule out a rollback.
     pub(super) fn require_format(&mut self, format: StoreFormat) -> HandlerResult<()> {
         if self.replica.store().format() >= format {
             return Ok(());
@@ -380,7 +437,8 @@ impl HandlerContext<'_> {
         Err(Error::UnfinishedUpgrade.into())
     }
 
-    /// Proposes the command that `command` builds, and returns its result in the run after it was applied. `command` is called again if the write must be retried.
+    /// Proposes the command that `command` builds, and returns its result in the run after it was
+    /// applied. `command` is called again if the write must be retried.
     pub(super) fn commit(
         &mut self,
         command: impl FnOnce(&mut Self) -> HandlerResult<Command>,
@@ -404,7 +462,8 @@ impl HandlerContext<'_> {
         self.replica.raft().leadership().1.is_some()
     }
 
-    /// Waits while an election is likely to end soon, so that the handler need not decide on stale data.
+    /// Waits while an election is likely to end soon, so that the handler need not decide on stale
+    /// data.
     pub(super) fn wait_for_election(&self) -> HandlerResult<()> {
         let is_electing = !self.has_leader() && self.shared.leader_seen_ms.is_some();
         let may_wait = self.now_ms < self.state.give_up_ms;
@@ -415,14 +474,17 @@ impl HandlerContext<'_> {
         ResponseHeader { revision: revision.0.cast_signed(), ..self.replica.header() }
     }
 
-    /// Yields unless the call is running in a time slice of its own. A handler must call this before it visits more than a few keys.
+    /// Yields unless the call is running in a time slice of its own. A handler must call this
+    /// before it visits more than a few keys.
     pub(super) fn wait_for_time_slice(&self) -> HandlerResult<()> {
         if self.has_time_slice { Ok(()) } else { Err(Suspend::Yield) }
     }
 
-    /// Waits for `amount` of a budget, which the call then holds until its client has taken the response. Small amounts are free.
+    /// Waits for `amount` of a budget, which the call then holds until its client has taken the
+    /// response. Small amounts are free.
     ///
-    /// A call waits only once for each budget. A later reservation replaces the amount without waiting.
+    /// A call waits only once for each budget. A later reservation replaces the amount without
+    /// waiting.
     pub(super) fn reserve(&mut self, resource: BudgetKind, amount: usize) -> HandlerResult<()> {
         let free_amount = match resource {
             BudgetKind::TxnKeys => self.shared.limits.small_txn_keys,
@@ -437,14 +499,16 @@ impl HandlerContext<'_> {
         Err(Suspend::WaitForBudget(resource, amount))
     }
 
-    /// Returns the call's share of a budget. A stream must then queue for that budget again before its next response.
+    /// Returns the call's share of a budget. A stream must then queue for that budget again before
+    /// its next response.
     pub(super) fn release(&mut self, resource: BudgetKind) {
         if let Some(permits) = &mut self.state.permits {
             permits[resource as usize].charge(0);
         }
     }
 
-    /// Returns a short sleep, after which the handler runs again, or `error` if the call has no time left.
+    /// Returns a short sleep, after which the handler runs again, or `error` if the call has no
+    /// time left.
     pub(super) fn sleep_or_fail(&self, error: Error) -> Suspend {
         self.state.sleep_or_fail(error, self.now_ms)
     }

@@ -1,6 +1,9 @@
-//! Counts the elements of a request's repeated fields before it is decoded, to bound the memory of the decoded request.
+//! Counts the elements of a request's repeated fields before it is decoded, to bound the memory of
+//! the decoded request.
 //!
-//! A transaction operation of two bytes takes hundreds once it is decoded. Other fields take no more memory than their encoding. The only repeated fields in requests are those of transactions, the filters of watches and the URLs of members.
+//! A transaction operation of two bytes takes hundreds once it is decoded. Other fields take no
+//! more memory than their encoding. The only repeated fields in requests are those of transactions,
+//! the filters of watches and the URLs of members.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 
@@ -28,7 +31,8 @@ pub(super) enum RepeatedFields {
 }
 
 impl RepeatedFields {
-    /// Returns the memory that the decoded elements need in addition to the encoded bytes. If `message` is `None`, returns the upper bound for any message of `len_bytes`.
+    /// Returns the memory that the decoded elements need in addition to the encoded bytes. If
+    /// `message` is `None`, returns the upper bound for any message of `len_bytes`.
     pub(super) fn element_bytes(
         self,
         len_bytes: usize,
@@ -36,7 +40,8 @@ impl RepeatedFields {
         limits: TxnLimits,
     ) -> usize {
         let max_elements = limits.max_total_operations().min(len_bytes);
-        let elements = message.map_or(max_elements, |message| self.check(message, limits).unwrap_or(0));
+        let elements =
+            message.map_or(max_elements, |message| self.check(message, limits).unwrap_or(0));
         elements
             * match self {
                 RepeatedFields::Txn | RepeatedFields::Operation => OPERATION_BYTES,
@@ -45,21 +50,31 @@ impl RepeatedFields {
             }
     }
 
-    /// Returns the number of elements, or an error if there are too many. Malformed input is left for the decoder to report.
+    /// Returns the number of elements, or an error if there are too many. Malformed input is left
+    /// for the decoder to report.
     pub(super) fn check(self, message: &[u8], limits: TxnLimits) -> Result<usize, Error> {
         let mut elements = 0;
         let max_elements = limits.max_total_operations();
         let _is_whole = self.count(message, 0, max_elements, &mut elements);
         match self {
             _ if elements <= max_elements => Ok(elements),
-            RepeatedFields::Txn | RepeatedFields::Operation => Err(StoreError::TooManyOperations.into()),
+            RepeatedFields::Txn | RepeatedFields::Operation => {
+                Err(StoreError::TooManyOperations.into())
+            }
             RepeatedFields::Watch | RepeatedFields::WatchCreate => Err(Error::RequestTooLarge),
             RepeatedFields::Urls(_) => Err(MemberChangeError::InvalidUrls.into()),
         }
     }
 
-    /// Adds the elements of a message to `elements`. Stops at the first malformed field, or once the count exceeds `max_elements`.
-    fn count(self, mut rest: &[u8], depth: usize, max_elements: usize, elements: &mut usize) -> Option<()> {
+    /// Adds the elements of a message to `elements`. Stops at the first malformed field, or once
+    /// the count exceeds `max_elements`.
+    fn count(
+        self,
+        mut rest: &[u8],
+        depth: usize,
+        max_elements: usize,
+        elements: &mut usize,
+    ) -> Option<()> {
         while !rest.is_empty() && *elements <= max_elements && depth <= MAX_DEPTH {
             let (number, wire_type) = decode_key(&mut rest).ok()?;
             let len_bytes = match wire_type {
@@ -69,7 +84,8 @@ impl RepeatedFields {
                 }
                 WireType::ThirtyTwoBit => 4,
                 WireType::SixtyFourBit => 8,
-                // The decoder skips protobuf groups. Here their fields are counted as if they belonged to the enclosing message.
+                // The decoder skips protobuf groups. Here their fields are counted as if they
+                // belonged to the enclosing message.
                 WireType::StartGroup | WireType::EndGroup => 0,
             };
             let field = rest.split_off(..len_bytes)?;
@@ -80,15 +96,18 @@ impl RepeatedFields {
                 (RepeatedFields::Txn, 2 | 3) => (1, Some(RepeatedFields::Operation)),
                 (RepeatedFields::Operation, 4) => (0, Some(RepeatedFields::Txn)),
                 (RepeatedFields::Watch, 1) => (0, Some(RepeatedFields::WatchCreate)),
-                // In a packed field, each filter takes at least one byte, so the length bounds their number.
+                // In a packed field, each filter takes at least one byte, so the length bounds
+                // their number.
                 (RepeatedFields::WatchCreate, 5) => (field.len().max(1), None),
                 (RepeatedFields::Urls(urls), _) => (usize::from(number == urls), None),
                 _ => (0, None),
             };
 
             *elements += added;
-            // Keep counting after a malformed nested message: it may lie in a group, which the decoder skips without failing.
-            let _is_whole = inner.map(|inner| inner.count(field, depth + 1, max_elements, elements));
+            // Keep counting after a malformed nested message: it may lie in a group, which the
+            // decoder skips without failing.
+            let _is_whole =
+                inner.map(|inner| inner.count(field, depth + 1, max_elements, elements));
         }
         Some(())
     }

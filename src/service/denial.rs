@@ -1,6 +1,8 @@
-//! Decides which details a caller sees when its request is denied: the permission that it lacks, or the usage of a quota. The errors of all APIs pass through here.
+//! Decides which details a caller sees when its request is denied: the permission that it lacks, or
+//! the usage of a quota. The errors of all APIs pass through here.
 //!
-//! The text of a denial contains only the caller's own name, and keys from its own request. The keys of a lease may belong to another user, so they are never named.
+//! The text of a denial contains only the caller's own name, and keys from its own request. The
+//! keys of a lease may belong to another user, so they are never named.
 
 use super::error::{Error, PrefixQuotaError, quoted};
 use super::guard;
@@ -9,7 +11,7 @@ use super::handlers::queue::LockQueue;
 use super::methods::Request;
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
-use crate::store::{AuthStore, AuthError, DeniedAccess, UserPermissions, StoreError, KeyAccess};
+use crate::store::{AuthError, AuthStore, DeniedAccess, KeyAccess, StoreError, UserPermissions};
 use crate::types::UserId;
 
 /// Adjusts the error of `request` so that it has exactly the details that `user` may see.
@@ -37,7 +39,8 @@ pub(super) fn add_details(
 
 /// Describes why `request` was rejected with [`AuthError::PermissionDenied`].
 fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &AuthStore) -> String {
-    let known = user.ok().and_then(|user| Some((auth.name_of(user)?, auth.permissions(user).ok()?)));
+    let known =
+        user.ok().and_then(|user| Some((auth.name_of(user)?, auth.permissions(user).ok()?)));
     let Some((name, permissions)) = known else {
         return "the certificate or the token names no user".to_owned();
     };
@@ -48,13 +51,15 @@ fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &AuthStore
             format!("may not {verb} {}", describe_keys(&key, &range_end))
         }
         Err(None) => "lacks the role root".to_owned(),
-        // All keys in the request are permitted, so the denial must concern the keys attached to a lease.
+        // All keys in the request are permitted, so the denial must concern the keys attached to a
+        // lease.
         Ok(()) => "may not use every key of the lease".to_owned(),
     };
     format!("user {} {missing}", quoted(name.as_bytes()))
 }
 
-/// Repeats the permission check of `guard.rs`. For a lock or a campaign, also checks the permission to write the queue's keys, which is otherwise checked only at apply.
+/// Repeats the permission check of `guard.rs`. For a lock or a campaign, also checks the permission
+/// to write the queue's keys, which is otherwise checked only at apply.
 fn check(request: &Request, permissions: UserPermissions<'_>) -> Result<(), AuthError> {
     guard::check(request, request.method().row().permission, permissions)?;
 

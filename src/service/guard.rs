@@ -1,18 +1,29 @@
 //! Authenticates the caller and checks its permissions, while access control is on.
 //!
-//! The check runs before the handler, and again before any later run if users or roles have changed meanwhile. So a linearizable read is checked as of its read index, and a stream ends when its permission is revoked. Each member checks a write again when it applies it (`store/auth`).
+//! The check runs before the handler, and again before any later run if users or roles have changed
+//! meanwhile. So a linearizable read is checked as of its read index, and a stream ends when its
+//! permission is revoked. Each member checks a write again when it applies it (`store/auth`).
 //!
-//! The table in `methods.rs` gives the permission that each method requires. Only `identify` evaluates credentials.
+//! The table in `methods.rs` gives the permission that each method requires. Only `identify`
+//! evaluates credentials.
 //!
-//! A JWT that is older than the last change of users or roles is rejected for calls that name keys. Other calls reject it only if it is older than its user's password, so an administrator can make a series of changes with one token. After an import or a restore, every change counts as a password change, until a client has logged in with a password.
+//! A JWT that is older than the last change of users or roles is rejected for calls that name keys.
+//! Other calls reject it only if it is older than its user's password, so an administrator can make
+//! a series of changes with one token. After an import or a restore, every change counts as a
+//! password change, until a client has logged in with a password.
 //!
-//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that client's whole stream with `UNAVAILABLE` (`handlers/watch/mod.rs`). The client then recreates all its watches, and reports the one that is rejected. If a compaction could prevent the other watches from resuming, the member cancels only the revoked watch, and the program sees no reason.
+//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that
+//! client's whole stream with `UNAVAILABLE` (`handlers/watch/mod.rs`). The client then recreates
+//! all its watches, and reports the one that is rejected. If a compaction could prevent the other
+//! watches from resuming, the member cancels only the revoked watch, and the program sees no
+//! reason.
 //!
-//! With `await-auth`, the same check blocks access to a new store while access control is still off.
+//! With `await-auth`, the same check blocks access to a new store while access control is still
+//! off.
 
 use super::auth::token::CallerCredential;
 use super::call::CallHead;
-use super::context::{CallerAuth, HandlerContext, Suspend, HandlerResult};
+use super::context::{CallerAuth, HandlerContext, HandlerResult, Suspend};
 use super::error::Error;
 use super::handlers::queue::LockQueue;
 use super::handlers::{self, browse, kv};
@@ -20,10 +31,11 @@ use super::methods::{Method, Request, RequiredPermission};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use crate::proto::v3lockpb::LockRequest;
-use crate::store::{ApplyOutcome, AuthError, UserPermissions, StoreError, KeyAccess, is_read_only};
+use crate::store::{ApplyOutcome, AuthError, KeyAccess, StoreError, UserPermissions, is_read_only};
 use crate::types::{Revision, UserId};
 
-/// Checks that the caller may make `request`, and waits if this member must first catch up or verify a password. `has_stream` is true once the call has a stream.
+/// Checks that the caller may make `request`, and waits if this member must first catch up or
+/// verify a password. `has_stream` is true once the call has a stream.
 pub(super) fn authorize(
     request: &Request,
     CallHead { credential, request_bytes, .. }: &CallHead,
@@ -32,13 +44,18 @@ pub(super) fn authorize(
 ) -> HandlerResult<()> {
     let auth = cx.replica.store().auth();
     let row = request.method().row();
-    if cx.state.caller.checked_version == Some(auth.version()) || row.permission == RequiredPermission::Public {
+    if cx.state.caller.checked_version == Some(auth.version())
+        || row.permission == RequiredPermission::Public
+    {
         return Ok(());
     }
 
     match cx.state.applied {
-        // Apply rejected the write, so it had no effect. This member may have proposed it with an outdated user id, so check the caller again and retry.
-        Some(ApplyOutcome { result: Err(StoreError::Auth(error)), .. }) if error.is_access_denied() => {
+        // Apply rejected the write, so it had no effect. This member may have proposed it with an
+        // outdated user id, so check the caller again and retry.
+        Some(ApplyOutcome { result: Err(StoreError::Auth(error)), .. })
+            if error.is_access_denied() =>
+        {
             cx.state.applied = None;
         }
         Some(_) => return Ok(()),
@@ -50,8 +67,10 @@ pub(super) fn authorize(
         return Err(Suspend::WaitForReadIndex);
     }
 
-    if awaits_auth(cx) && accesses_keys(request) && !matches!(credential, CallerCredential::Server) {
-        // Catch up before rejecting: another member may already have enabled access control, or written keys.
+    if awaits_auth(cx) && accesses_keys(request) && !matches!(credential, CallerCredential::Server)
+    {
+        // Catch up before rejecting: another member may already have enabled access control, or
+        // written keys.
         if !has_stream {
             cx.wait_until_readable(is_stale(request))?;
         }
@@ -66,21 +85,25 @@ pub(super) fn authorize(
     if let CallerCredential::Password(login) = credential
         && !(has_stream && cx.state.caller.was_valid)
     {
-        // A member without a leader must still report its status, as it does for a caller with a token. So it checks the password against its local state.
-        let is_local = is_stale(request) || row.permission != RequiredPermission::Keys && !cx.has_leader();
+        // A member without a leader must still report its status, as it does for a caller with a
+        // token. So it checks the password against its local state.
+        let is_local =
+            is_stale(request) || row.permission != RequiredPermission::Keys && !cx.has_leader();
         handlers::auth::log_in(login, *request_bytes as usize, is_local, cx)?;
     }
 
     let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_stream, cx);
     if auth.is_enabled()
-        && let Err(error) = user.and_then(|user| check(request, row.permission, auth.permissions(user)?))
+        && let Err(error) =
+            user.and_then(|user| check(request, row.permission, auth.permissions(user)?))
     {
         if may_catch_up {
             cx.wait_for_election()?;
         }
         if may_catch_up && (cx.has_leader() || !cx.replica.has_caught_up()) {
-            // Catch up before rejecting: another member may already have confirmed a grant of this permission to the client.
+            // Catch up before rejecting: another member may already have confirmed a grant of this
+            // permission to the client.
             return Err(Suspend::WaitForReadIndex);
         }
         // As in etcd, a watch stream stays open, and rejects each watch individually.
@@ -91,36 +114,47 @@ pub(super) fn authorize(
     }
 
     let was_valid = cx.state.caller.was_valid || auth.is_enabled() && user.is_ok();
-    cx.state.caller = CallerAuth { user, was_valid, checked_version: (!is_behind).then(|| auth.version()) };
+    cx.state.caller =
+        CallerAuth { user, was_valid, checked_version: (!is_behind).then(|| auth.version()) };
     Ok(())
 }
 
 /// Returns whether the `await-auth` setting currently blocks access to keys.
 ///
-/// The first put raises the revision above 1 permanently. So the setting never blocks a cluster that is already in use without access control, even if all its keys are deleted.
+/// The first put raises the revision above 1 permanently. So the setting never blocks a cluster
+/// that is already in use without access control, even if all its keys are deleted.
 fn awaits_auth(cx: &HandlerContext<'_>) -> bool {
     let store = cx.replica.store();
     cx.shared.limits.await_auth && store.revision() <= Revision(1) && !store.auth().is_enabled()
 }
 
-/// Returns whether a request reads, writes or watches keys. A backup counts too: after the loss of all volumes, backups of the empty store would replace the good ones.
+/// Returns whether a request reads, writes or watches keys. A backup counts too: after the loss of
+/// all volumes, backups of the empty store would replace the good ones.
 fn accesses_keys(request: &Request) -> bool {
     matches!(request, Request::Watch(_) | Request::Snapshot(_))
         || request.method().row().permission == RequiredPermission::Keys
 }
 
-/// Allows the few requests that a member may handle before it has caught up, when it cannot know whether access control is on. All other requests wait or fail, whatever their handlers would do.
-fn authorize_before_catch_up(request: &Request, has_stream: bool, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
+/// Allows the few requests that a member may handle before it has caught up, when it cannot know
+/// whether access control is on. All other requests wait or fail, whatever their handlers would do.
+fn authorize_before_catch_up(
+    request: &Request,
+    has_stream: bool,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<()> {
     use Method::*;
     match request.method() {
         // These reveal only the members, their alarms and their status.
         MemberList | Alarm | EtcdStatus | MemberProgress | Overview => Ok(()),
-        // Apply checks the permissions of these writes. They must not wait, because a member with a full disk may never catch up.
+        // Apply checks the permissions of these writes. They must not wait, because a member with a
+        // full disk may never catch up.
         Set | Put | Delete | DeleteRange | LeaseRevoke => Ok(()),
-        // Without a cluster or a leader these fail anyway, and their handlers give the more useful error.
+        // Without a cluster or a leader these fail anyway, and their handlers give the more useful
+        // error.
         Leave | MemberRemove if cx.replica.header().cluster_id == 0 => Ok(()),
         Remove | TransferLeadership | MoveLeader if !cx.has_leader() => Ok(()),
-        // A server that is still joining rejects reads but may be removed, so do not request a read index.
+        // A server that is still joining rejects reads but may be removed, so do not request a read
+        // index.
         Leave | MemberRemove => cx.wait_until_caught_up(),
         _ if has_stream => cx.wait_until_caught_up(),
         _ => cx.wait_until_readable(is_stale(request)),
@@ -140,9 +174,12 @@ pub(super) fn is_stale(request: &Request) -> bool {
     }
 }
 
-/// Returns the user that a credential authenticates. This is the only function that evaluates credentials.
+/// Returns the user that a credential authenticates. This is the only function that evaluates
+/// credentials.
 ///
-/// A user's id changes with the password, so the id in a simple token or of an open stream may no longer belong to any user. [`Auth::permissions`](crate::store::Auth::permissions) rejects such an id, both here and at apply.
+/// A user's id changes with the password, so the id in a simple token or of an open stream may no
+/// longer belong to any user. [`Auth::permissions`](crate::store::Auth::permissions) rejects such
+/// an id, both here and at apply.
 fn identify(
     request: &Request,
     credential: &CallerCredential,
@@ -158,8 +195,11 @@ fn identify(
         CallerCredential::Token(token) => {
             cx.shared.auth_cache.borrow_mut().verify(token, auth, caller.was_valid, cx.now_ms)
         }
-        // An open stream stays valid after its token expires. It keeps its user id, which becomes invalid if the password changes.
-        CallerCredential::Jwt(_) | CallerCredential::Password(_) if caller.was_valid && has_stream => {
+        // An open stream stays valid after its token expires. It keeps its user id, which becomes
+        // invalid if the password changes.
+        CallerCredential::Jwt(_) | CallerCredential::Password(_)
+            if caller.was_valid && has_stream =>
+        {
             caller.user
         }
         CallerCredential::Password(login) => login.user(auth).ok_or(AuthError::AuthFailed),
@@ -177,12 +217,16 @@ fn identify(
                 user
             }
         }
-        CallerCredential::CertificateName(name) => auth.id_of(**name).ok_or(AuthError::PermissionDenied),
+        CallerCredential::CertificateName(name) => {
+            auth.id_of(**name).ok_or(AuthError::PermissionDenied)
+        }
         CallerCredential::Server => Ok(UserId::SERVER),
     }
 }
 
-/// Returns whether a request reads, lists or changes keys. As in etcd, a JWT must then be at least as new as the last change of any user or role. For other requests, such as a series of `UserAdd`, it need only be as new as its user's password.
+/// Returns whether a request reads, lists or changes keys. As in etcd, a JWT must then be at least
+/// as new as the last change of any user or role. For other requests, such as a series of
+/// `UserAdd`, it need only be as new as its user's password.
 fn names_keys(request: &Request) -> bool {
     match request {
         Request::Watch(_) | Request::LeaseRevoke(_) | Request::LeaseLeases(_) => true,
@@ -191,7 +235,8 @@ fn names_keys(request: &Request) -> bool {
     }
 }
 
-/// Returns whether `permissions` permit all of `requests`, each of which must be a request for keys.
+/// Returns whether `permissions` permit all of `requests`, each of which must be a request for
+/// keys.
 pub(super) fn permits_all<'a>(
     mut requests: impl Iterator<Item = &'a Request>,
     permissions: UserPermissions<'_>,
@@ -200,10 +245,20 @@ pub(super) fn permits_all<'a>(
         || requests.all(|request| check(request, RequiredPermission::Keys, permissions).is_ok())
 }
 
-/// Checks the permissions for the keys, user or role that appear in `request`. The keys attached to a lease are checked later, when they are used.
-pub(super) fn check(request: &Request, required: RequiredPermission, permissions: UserPermissions<'_>) -> Result<(), AuthError> {
-    let check_both =
-        |key: &[u8]| permissions.check(KeyAccess::Read, key, &[]).and(permissions.check(KeyAccess::Write, key, &[]));
+/// Checks the permissions for the keys, user or role that appear in `request`. The keys attached to
+/// a lease are checked later, when they are used.
+pub(super) fn check(
+    request: &Request,
+    required: RequiredPermission,
+    permissions: UserPermissions<'_>,
+) -> Result<(), AuthError> {
+    let check_both = |key: &[u8]| {
+        permissions.check(KeyAccess::Read, key, &[]).and(permissions.check(
+            KeyAccess::Write,
+            key,
+            &[],
+        ))
+    };
     match request {
         Request::Get(get) => permissions.check(KeyAccess::Read, get.key.as_bytes(), &[]),
         Request::Set(set) => permissions.check(KeyAccess::Write, set.key.as_bytes(), &[]),
@@ -240,7 +295,8 @@ pub(super) fn check(request: &Request, required: RequiredPermission, permissions
         Request::UserGet(get) => permissions.check_name(&get.name),
         Request::RoleGet(get) => permissions.check_role(&get.role),
         Request::Alarm(alarm) if alarm.action() != AlarmAction::Get => permissions.check_root(),
-        // Fail closed: a method for keys that has no arm above requires root, like the methods for root itself.
+        // Fail closed: a method for keys that has no arm above requires root, like the methods for
+        // root itself.
         _ if required >= RequiredPermission::Keys => permissions.check_root(),
         _ => Ok(()),
     }

@@ -1,6 +1,7 @@
 //! Implements etcd's HTTP pages `/version`, `/health`, `/livez` and `/readyz`.
 //!
-//! A page is a list of checks, and each check is an ordinary call. The transport makes these calls, and passes their results back.
+//! A page is a list of checks, and each check is an ordinary call. The transport makes these calls,
+//! and passes their results back.
 
 use serde_json::json;
 
@@ -12,8 +13,12 @@ use crate::proto::mokv::v1;
 use crate::replica::ServerRole;
 
 const LIVEZ: &[PageCheck] = &[PageCheck::Responds];
-const READYZ: &[PageCheck] =
-    &[PageCheck::NoAlarm(AlarmType::Corrupt), PageCheck::StaleRead, PageCheck::LinearizableRead, PageCheck::Voter];
+const READYZ: &[PageCheck] = &[
+    PageCheck::NoAlarm(AlarmType::Corrupt),
+    PageCheck::StaleRead,
+    PageCheck::LinearizableRead,
+    PageCheck::Voter,
+];
 
 /// One request for a health page: its checks, and their results so far.
 pub struct HealthPage {
@@ -32,7 +37,8 @@ enum PageFormat {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageCheck {
     NoAlarm(AlarmType),
-    /// A stale read, as a liveness check. It also passes while the member rejects calls, because restarting the member would not help.
+    /// A stale read, as a liveness check. It also passes while the member rejects calls, because
+    /// restarting the member would not help.
     Responds,
     StaleRead,
     LinearizableRead,
@@ -51,11 +57,14 @@ impl HealthPage {
     /// Returns the page for a URL's path and query, or `None` if there is no such page.
     #[must_use]
     pub fn from_url(path: &str, query: &str) -> Option<HealthPage> {
-        let options = || query.split('&').map(|option| option.split_once('=').unwrap_or((option, "")));
+        let options =
+            || query.split('&').map(|option| option.split_once('=').unwrap_or((option, "")));
         let has = |name, value| options().any(|option| option == (name, value));
-        let included =
-            |all: &[PageCheck]| all.iter().copied().filter(|check| !has("exclude", check.name())).collect();
-        let only = |all: &[PageCheck], name| Some(vec![*all.iter().find(|check| check.name() == name)?]);
+        let included = |all: &[PageCheck]| {
+            all.iter().copied().filter(|check| !has("exclude", check.name())).collect()
+        };
+        let only =
+            |all: &[PageCheck], name| Some(vec![*all.iter().find(|check| check.name() == name)?]);
         let list = PageFormat::List { is_verbose: options().any(|(name, _)| name == "verbose") };
 
         let (format, checks) = match path.rsplit_once('/')? {
@@ -91,12 +100,14 @@ impl HealthPage {
                 Request::Alarm(pb::AlarmRequest { alarm: alarm.into(), ..Default::default() })
             }
             PageCheck::Ready | PageCheck::Voter => Request::Status(v1::StatusRequest {}),
-            PageCheck::Responds | PageCheck::StaleRead | PageCheck::LinearizableRead => Request::Range(pb::RangeRequest {
-                key: "health".into(),
-                keys_only: true,
-                serializable: check != PageCheck::LinearizableRead,
-                ..Default::default()
-            }),
+            PageCheck::Responds | PageCheck::StaleRead | PageCheck::LinearizableRead => {
+                Request::Range(pb::RangeRequest {
+                    key: "health".into(),
+                    keys_only: true,
+                    serializable: check != PageCheck::LinearizableRead,
+                    ..Default::default()
+                })
+            }
         };
         Some((request, check == PageCheck::LinearizableRead))
     }
@@ -104,10 +115,14 @@ impl HealthPage {
     /// Records the result of the [last request](HealthPage::next_request).
     pub fn record(&mut self, result: Result<Option<Response>, Error>) {
         self.results.push(match (self.checks[self.results.len()], result) {
-            (PageCheck::NoAlarm(alarm), Ok(Some(Response::Alarm(response)))) if !response.alarms.is_empty() => {
+            (PageCheck::NoAlarm(alarm), Ok(Some(Response::Alarm(response))))
+                if !response.alarms.is_empty() =>
+            {
                 Err(Error::Refused(format!("ALARM {}", alarm.as_str_name())))
             }
-            (PageCheck::Voter, Ok(Some(Response::Status(status)))) if status.role == ServerRole::Learner.as_ref() => {
+            (PageCheck::Voter, Ok(Some(Response::Status(status))))
+                if status.role == ServerRole::Learner.as_ref() =>
+            {
                 Err(Error::Refused("not supported for learner".to_owned()))
             }
             (PageCheck::Ready | PageCheck::Voter, Ok(Some(Response::Status(status))))
@@ -115,7 +130,8 @@ impl HealthPage {
             {
                 Err(Error::Refused(status.unready))
             }
-            // These checks pass for a member that is recovering or rejects calls. The page's other checks report that state.
+            // These checks pass for a member that is recovering or rejects calls. The page's other
+            // checks report that state.
             (
                 PageCheck::Responds | PageCheck::NoAlarm(_),
                 Err(Error::NotCaughtUp | Error::NotAMember | Error::NotServing(_)),
@@ -192,7 +208,9 @@ impl PageCheck {
 #[cfg(test)]
 mod tests {
     use super::super::testing::SoloCluster;
-    use super::super::{AccessLevel, CallId, CallerCredential, CallHead, CallInput, ClientLimits, CallOutput};
+    use super::super::{
+        AccessLevel, CallHead, CallId, CallInput, CallOutput, CallerCredential, ClientLimits,
+    };
     use super::*;
 
     fn call(
@@ -232,7 +250,8 @@ mod tests {
 
     #[test]
     fn a_member_without_a_leader_is_alive_but_not_ready() {
-        let first = |path, query| get(&mut SoloCluster::new(ClientLimits::default(), 1 << 30), path, query);
+        let first =
+            |path, query| get(&mut SoloCluster::new(ClientLimits::default(), 1 << 30), path, query);
         assert_eq!(first("/livez", ""), Ok(()));
         assert_eq!(first("/health", "exclude=NOSPACE&serializable=true"), Ok(()));
         assert_eq!(first("/health", "serializable=true"), Ok(()));
@@ -246,7 +265,8 @@ mod tests {
 
     #[test]
     fn a_member_names_no_revision_before_it_has_caught_up() {
-        let first = |request| call(&mut SoloCluster::new(ClientLimits::default(), 1 << 30), request, false);
+        let first =
+            |request| call(&mut SoloCluster::new(ClientLimits::default(), 1 << 30), request, false);
         let Ok(Some(Response::Status(own))) = first(Request::Status(v1::StatusRequest {})) else {
             panic!("it answers without a leader")
         };

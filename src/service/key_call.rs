@@ -1,4 +1,5 @@
-//! Translates a plain HTTP request for `/kv/KEY` into one call of the service, and that call's response into an HTTP result.
+//! Translates a plain HTTP request for `/kv/KEY` into one call of the service, and that call's
+//! response into an HTTP result.
 //!
 //! The entity tag of a key is its `mod_revision`. Preconditions follow RFC 9110, section 13:
 //!
@@ -10,7 +11,8 @@
 //!   PUT ?ttl, POST ?renew        PutTtl, RenewKey
 //! ```
 //!
-//! Metrics and logs use the method names in the right column. `handlers/key_ttl.rs` has the rules for the lease of a put with `ttl`.
+//! Metrics and logs use the method names in the right column. `handlers/key_ttl.rs` has the rules
+//! for the lease of a put with `ttl`.
 
 use std::collections::BTreeSet;
 
@@ -28,11 +30,13 @@ use crate::proto::etcdserverpb::request_op::Request::{RequestDeleteRange, Reques
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::types::MAX_KEY_BYTES;
 
-/// The maximum number of revisions in one precondition header. Each becomes a compare, and a transaction allows 128 by default.
+/// The maximum number of revisions in one precondition header. Each becomes a compare, and a
+/// transaction allows 128 by default.
 const MAX_TAGS: usize = 100;
 /// The `mod_revision` of a missing key in a compare.
 const MISSING: i64 = 0;
-/// An upper bound for the encoded size of a compare or an operation, not counting its key and value.
+/// An upper bound for the encoded size of a compare or an operation, not counting its key and
+/// value.
 const FIELD_BYTES: usize = 32;
 
 /// A parsed HTTP request for one key or prefix, without its body.
@@ -52,7 +56,8 @@ pub struct KeyCall {
 pub enum KeyResult {
     /// A read has found this value.
     Value(i64, Bytes),
-    /// A read has found no key. This takes precedence over its preconditions (RFC 9110, section 13.2.1).
+    /// A read has found no key. This takes precedence over its preconditions (RFC 9110, section
+    /// 13.2.1).
     NotFound,
     /// A read of a prefix has found this page.
     List(KeyPage),
@@ -60,7 +65,8 @@ pub enum KeyResult {
     NotModified(i64),
     /// A put with `If-None-Match: *` was applied.
     Created(i64),
-    /// Any other put was applied. The result does not say whether the key existed, because that would require the permission to read.
+    /// Any other put was applied. The result does not say whether the key existed, because that
+    /// would require the permission to read.
     Written(i64),
     /// The key was deleted, or had no value.
     Deleted,
@@ -122,9 +128,10 @@ impl KeyCall {
             return Err(Error::MalformedHeader(problem.into()));
         }
 
-        let if_match =
-            if_match.map_or(Ok(RevisionSet::ALL), |header| RevisionSet::parse("If-Match", header, false))?;
-        let excluded = RevisionSet::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
+        let if_match = if_match
+            .map_or(Ok(RevisionSet::ALL), |header| RevisionSet::parse("If-Match", header, false))?;
+        let excluded =
+            RevisionSet::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
         Ok(KeyCall { verb, key, query, allowed: if_match.without(&excluded), if_match })
     }
 
@@ -143,7 +150,8 @@ impl KeyCall {
         }
     }
 
-    /// Returns an upper bound for the size of the encoded [request](KeyCall::request), not counting the value.
+    /// Returns an upper bound for the size of the encoded [request](KeyCall::request), not counting
+    /// the value.
     #[must_use]
     pub fn overhead_bytes(&self) -> usize {
         let query_bytes = match &self.query {
@@ -179,9 +187,11 @@ impl KeyCall {
         })
     }
 
-    /// Returns a transaction that executes `write` only if the key has one of the allowed revisions.
+    /// Returns a transaction that executes `write` only if the key has one of the allowed
+    /// revisions.
     ///
-    /// etcd's compares cannot express "or". So "one of these revisions" is written as the failure branch of "none of these revisions".
+    /// etcd's compares cannot express "or". So "one of these revisions" is written as the failure
+    /// branch of "none of these revisions".
     fn conditional_txn(&self, write: request_op::Request) -> pb::TxnRequest {
         let differs = |revision: &i64| pb::Compare {
             result: CompareResult::NotEqual.into(),
@@ -199,7 +209,8 @@ impl KeyCall {
         pb::TxnRequest { compare, success, failure }
     }
 
-    /// Interprets the response to the [request](KeyCall::request). For a read, also returns the store's revision at which it was served.
+    /// Interprets the response to the [request](KeyCall::request). For a read, also returns the
+    /// store's revision at which it was served.
     #[must_use]
     pub fn result(&self, response: &Response) -> (KeyResult, Option<i64>) {
         match response {
@@ -308,12 +319,14 @@ fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
     matches!(rest, [] | [b',', ..]).then_some((tag, rest))
 }
 
-/// Returns the revision that an entity tag stands for. HTTP compares tags as text, so `07` and `+7` match no revision.
+/// Returns the revision that an entity tag stands for. HTTP compares tags as text, so `07` and `+7`
+/// match no revision.
 fn revision_of(tag: &[u8]) -> Option<i64> {
     str::from_utf8(tag).ok()?.parse().ok().filter(|_| matches!(tag, [b'1'..=b'9', ..]))
 }
 
-/// Converts a response into its protobuf message, by encoding and decoding it. This copies a value once, as gRPC does.
+/// Converts a response into its protobuf message, by encoding and decoding it. This copies a value
+/// once, as gRPC does.
 fn decode<M: Message + Default>(response: &Response) -> M {
     let mut encoded = BytesMut::with_capacity(response.len_bytes());
     response.put(&mut encoded, |_, _| {});

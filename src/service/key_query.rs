@@ -1,8 +1,11 @@
 //! Parses the query of a request for `/kv/KEY`.
 //!
-//! Parsing is strict, because ignoring a parameter could change a different key than the client intends, or keep a key forever that should expire. Both HTTP transports pass a URL fragment on as a query that is empty or contains a `?`, so fragments are rejected here too.
+//! Parsing is strict, because ignoring a parameter could change a different key than the client
+//! intends, or keep a key forever that should expire. Both HTTP transports pass a URL fragment on
+//! as a query that is empty or contains a `?`, so fragments are rejected here too.
 //!
-//! A page's `next` token contains everything that any member needs to continue the list. It is URL-safe base64 of:
+//! A page's `next` token contains everything that any member needs to continue the list. It is
+//! URL-safe base64 of:
 //!
 //! ```text
 //!   | CRC-32 of the prefix and the rest | revision | next key, without the prefix |
@@ -17,7 +20,8 @@ use super::admission::limits::ClientLimits;
 use super::handlers::key_list::KeysRequest;
 use crate::duration;
 
-/// The default timeout of a long poll: half of nginx's idle timeout. Behind a proxy that allows only 30 s, a client must request less.
+/// The default timeout of a long poll: half of nginx's idle timeout. Behind a proxy that allows
+/// only 30 s, a client must request less.
 const DEFAULT_WAIT_MS: u64 = 30_000;
 const MAX_WAIT_MS: u64 = 3_600_000;
 const ESCAPES: &str = "write a ? of the key as %3F, and a # as %23";
@@ -63,9 +67,9 @@ impl KeyQuery {
                     parameters.get("ttl", "give whole seconds, such as 30s or 1h", ttl_s)?;
                 Ok(KeyQuery::Ttl(ttl_s.expect("a query has a parameter")))
             }
-            KeyVerb::Post => {
-                QueryParameters::parse(text, "POST", &["renew"])?.flag("renew").map(|_| KeyQuery::Renew)
-            }
+            KeyVerb::Post => QueryParameters::parse(text, "POST", &["renew"])?
+                .flag("renew")
+                .map(|_| KeyQuery::Renew),
             KeyVerb::Delete => Err(format!("DELETE takes one key, and no query; {ESCAPES}")),
         }
     }
@@ -162,14 +166,16 @@ impl<'a> QueryParameters<'a> {
         parse(text).map(Some).ok_or_else(|| format!("{name} is {text:?}; {advice}"))
     }
 
-    /// Returns whether a flag is set. It may have a value such as `true`, because many libraries cannot send a name without a value.
+    /// Returns whether a flag is set. It may have a value such as `true`, because many libraries
+    /// cannot send a name without a value.
     fn flag(&self, name: &str) -> Result<bool, String> {
         let is_set = |text: &str| matches!(text, "" | "1" | "true" | "True").then_some(());
         Ok(self.get(name, "give it without a value, or leave it out", is_set)?.is_some())
     }
 }
 
-/// Parses a number of seconds or a duration with units, like the command line does, and returns milliseconds.
+/// Parses a number of seconds or a duration with units, like the command line does, and returns
+/// milliseconds.
 fn milliseconds(text: &str) -> Option<u64> {
     duration::parse_or_seconds(text)?.as_millis().try_into().ok()
 }
@@ -197,7 +203,8 @@ fn checksum(prefix: &[u8], position: &[u8]) -> [u8; 4] {
     crc32fast::hash(&[prefix, position].concat()).to_be_bytes()
 }
 
-/// Decodes percent escapes, and returns `None` for a stray `%`. A lenient URL decoder would keep it, and so hide that the client forgot to encode the key.
+/// Decodes percent escapes, and returns `None` for a stray `%`. A lenient URL decoder would keep
+/// it, and so hide that the client forgot to encode the key.
 pub(super) fn percent_decode(path: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = path.iter().copied();
     let mut key = Vec::new();

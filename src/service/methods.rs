@@ -1,4 +1,5 @@
-//! Lists every method of the server in one table, from which routing, permissions and metrics follow. A new method needs its proto definition, one row here, and one handler.
+//! Lists every method of the server in one table, from which routing, permissions and metrics
+//! follow. A new method needs its proto definition, one row here, and one handler.
 
 use std::collections::VecDeque;
 
@@ -6,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use strum::{AsRefStr, VariantArray};
 
-use super::context::{HandlerContext, HandlerResult, StreamStep, HandlerReply, CallStream};
+use super::context::{CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep};
 use super::decoding::RepeatedFields;
 use super::error::{ApiFamily, Error, WriteOutcome};
 use super::handlers::range::RangeChunk;
@@ -14,7 +15,9 @@ use super::handlers::{
     admin, auth, backup, browse, cluster, election, health, key_list, key_ttl, kv, lease, lock,
     maintenance, native, overview, quota, range, range_stream, reflection, top, watch,
 };
-use super::response::{EncodeResponse, MessageChunk, WritePrefixFn, ResponseBatch, GetResponses, WatchChunk};
+use super::response::{
+    EncodeResponse, GetResponses, MessageChunk, ResponseBatch, WatchChunk, WritePrefixFn,
+};
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
 use crate::proto::mokv::v1;
@@ -23,7 +26,9 @@ use crate::store::TxnLimits;
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
 ///
-/// A row gives the method's properties, its gRPC paths, its HTTP paths below `/v3/` in brackets, and then its handler, request type and response type. A method without a path is reachable only through `/kv/` (`key_call.rs`), and its messages are not part of the public API.
+/// A row gives the method's properties, its gRPC paths, its HTTP paths below `/v3/` in brackets,
+/// and then its handler, request type and response type. A method without a path is reachable only
+/// through `/kv/` (`key_call.rs`), and its messages are not part of the public API.
 macro_rules! methods {
     ($(
         $name:ident: $api:ident $access:ident $right:ident $mode:ident $shape:ident $($path:literal)|* [$($http:literal),*]
@@ -89,7 +94,8 @@ macro_rules! methods {
             /// Decodes a request.
             ///
             /// # Errors
-            /// When the bytes are not a valid request of this method, or the request has too many operations.
+            /// When the bytes are not a valid request of this method, or the request has too many
+            /// operations.
             pub fn decode(self, message: Bytes, limits: TxnLimits) -> Result<Request, Error> {
                 self.repeated_fields().map(|repeated_fields| repeated_fields.check(&message, limits)).transpose()?;
                 match self { $(Method::$name => Message::decode(message).map(Request::$name)),+ }
@@ -343,7 +349,8 @@ pub enum AccessLevel {
 pub enum RequiredPermission {
     /// Anyone may call the method. Credentials are ignored.
     Public,
-    /// Any authenticated user may call the method. Some requests need more: those for the keys of a watch or a lease, and those that concern other users.
+    /// Any authenticated user may call the method. Some requests need more: those for the keys of a
+    /// watch or a lease, and those that concern other users.
     User,
     /// The caller needs permissions for the keys in the request.
     Keys,
@@ -356,7 +363,8 @@ pub enum RequiredPermission {
 pub enum MethodMode {
     /// The method changes nothing.
     Read,
-    /// The method renews leases. That is idempotent, so the service retries it if the outcome is unknown.
+    /// The method renews leases. That is idempotent, so the service retries it if the outcome is
+    /// unknown.
     Renew,
     /// The method may change keys, members or the leader.
     Write,
@@ -373,23 +381,28 @@ pub enum CallShape {
     Stream,
     /// One request, and responses until the client ends the call.
     Watch,
-    /// Messages in both directions until the client ends the call. The transport opens such a call with an empty request.
+    /// Messages in both directions until the client ends the call. The transport opens such a call
+    /// with an empty request.
     Duplex,
 }
 
 impl Method {
-    /// Returns whether a call of this method lasts as long as its client wants. Its duration then says nothing about the server's latency.
+    /// Returns whether a call of this method lasts as long as its client wants. Its duration then
+    /// says nothing about the server's latency.
     #[must_use]
     pub fn is_endless(self) -> bool {
         matches!(self.row().shape, CallShape::Wait | CallShape::Watch | CallShape::Duplex)
     }
 
-    /// Returns whether a call keeps a lease or a key alive. Such a call skips the run queue, where waiting behind a thousand long lists could outlast a short TTL. That is safe because each of its steps is small.
+    /// Returns whether a call keeps a lease or a key alive. Such a call skips the run queue, where
+    /// waiting behind a thousand long lists could outlast a short TTL. That is safe because each of
+    /// its steps is small.
     pub(super) fn keeps_alive(self) -> bool {
         self.row().mode == MethodMode::Renew || self == Method::PutTtl
     }
 
-    /// Returns the memory that a request of `len_bytes` takes once it is decoded. If `message` is `None`, returns the upper bound for that length.
+    /// Returns the memory that a request of `len_bytes` takes once it is decoded. If `message` is
+    /// `None`, returns the upper bound for that length.
     #[must_use]
     pub fn decoded_bytes(
         self,
@@ -398,7 +411,9 @@ impl Method {
         limits: TxnLimits,
     ) -> usize {
         len_bytes
-            + self.repeated_fields().map_or(0, |repeated_fields| repeated_fields.element_bytes(len_bytes, message, limits))
+            + self.repeated_fields().map_or(0, |repeated_fields| {
+                repeated_fields.element_bytes(len_bytes, message, limits)
+            })
     }
 
     pub(super) fn repeated_fields(self) -> Option<RepeatedFields> {
@@ -411,7 +426,8 @@ impl Method {
         }
     }
 
-    /// Returns the error for a call whose deadline passed after the service had received its request.
+    /// Returns the error for a call whose deadline passed after the service had received its
+    /// request.
     #[must_use]
     pub fn deadline_error(self) -> Error {
         Error::DeadlineExceeded(match self.row().mode {
@@ -420,7 +436,9 @@ impl Method {
         })
     }
 
-    /// Returns the error for a call whose response is dropped because of `cause`. An executed write must not be reported as rejected, and the client of a long-lived stream gets an error that makes it resume.
+    /// Returns the error for a call whose response is dropped because of `cause`. An executed write
+    /// must not be reported as rejected, and the client of a long-lived stream gets an error that
+    /// makes it resume.
     #[must_use]
     pub fn dropped_response_error(self, cause: Error) -> Error {
         match self.row().mode {
@@ -446,7 +464,9 @@ fn erase<Q: 'static, R: 'static>(
 ) -> HandlerReply<Request, Response> {
     match reply {
         HandlerReply::Done(response) => HandlerReply::Done(wrap(response)),
-        HandlerReply::Stream(stream) => HandlerReply::Stream(Box::new(ErasedStream { stream, unwrap, wrap })),
+        HandlerReply::Stream(stream) => {
+            HandlerReply::Stream(Box::new(ErasedStream { stream, unwrap, wrap }))
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Implements the client API: what each call does, who may make it, and which resources it may use.
 //!
-//! The service is a pure state machine that owns the replica. The server and the simulator pass it the same inputs. It has no task, timer or lock.
+//! The service is a pure state machine that owns the replica. The server and the simulator pass it
+//! the same inputs. It has no task, timer or lock.
 //!
 //! ```text
 //!   dispatch      runs the calls and their waits                    call, guard, slots
@@ -18,7 +19,8 @@
 //!   admission     limits, budgets and fair queues
 //! ```
 //!
-//! A module imports only those below it in this list. The right column names the helper modules of a layer. `context.rs` explains how to write a handler, and `call.rs` what a transport must do.
+//! A module imports only those below it in this list. The right column names the helper modules of
+//! a layer. `context.rs` explains how to write a handler, and `call.rs` what a transport must do.
 
 mod admission;
 mod auth;
@@ -32,11 +34,11 @@ mod dispatch;
 mod error;
 mod guard;
 mod handlers;
+mod health_pages;
 mod key_call;
 mod key_query;
-mod offload;
 mod methods;
-mod health_pages;
+mod offload;
 pub mod pipeline;
 mod reasons;
 mod record;
@@ -46,7 +48,7 @@ mod slots;
 mod user_agent;
 mod watchers;
 
-pub use admission::budget::{FairBudget, BudgetPermit};
+pub use admission::budget::{BudgetPermit, FairBudget};
 pub use admission::limits::ClientLimits;
 pub use auth::jwt::{JwtClaims, JwtKeys};
 pub use auth::login::BasicLogin;
@@ -55,24 +57,33 @@ pub use auth::token::{CallerCredential, SimpleToken};
 pub use call::{CallEnvelope, CallHead, CallInput, CallOutput};
 pub use call_id::SERVICE_EXECUTOR;
 pub use context::CallId;
-pub use dispatch::{ServiceAction, ServiceConfig, ClientService};
-pub use error::{ApiFamily, GrpcCode, Error, WriteOutcome, OverloadCause, PrefixQuotaError, ErrorStatus};
+pub use dispatch::{ClientService, ServiceAction, ServiceConfig};
+pub use error::{
+    ApiFamily, Error, ErrorStatus, GrpcCode, OverloadCause, PrefixQuotaError, WriteOutcome,
+};
 pub use handlers::health::HealthProbe;
 pub use handlers::key_list::KeyItems;
 pub use handlers::range::RangeChunk;
+pub use health_pages::HealthPage;
 pub use key_call::{KeyCall, KeyPage, KeyResult};
 pub use key_query::KeyVerb;
-pub use offload::{RelayBatch, OffloadedWatchers, RelayReport, ReturnedStream};
-pub use methods::{AccessLevel, Method, MethodMode, Request, Response, RequiredPermission, MethodProperties, CallShape};
-pub use health_pages::HealthPage;
-pub use record::{LogReason, SpanOperation, CallRecord, ClientIdentity, KeySpan, CallSubject, CallTimes, CallOutcome};
+pub use methods::{
+    AccessLevel, CallShape, Method, MethodMode, MethodProperties, Request, RequiredPermission,
+    Response,
+};
+pub use offload::{OffloadedWatchers, RelayBatch, RelayReport, ReturnedStream};
+pub use record::{
+    CallOutcome, CallRecord, CallSubject, CallTimes, ClientIdentity, KeySpan, LogReason,
+    SpanOperation,
+};
 pub use response::{
-    EncodeResponse, MessageFragment, KeyValues, MessageChunk, WritePrefixFn, ResponseBatch, SmallRange, GetResponses, WatchChunk,
+    EncodeResponse, GetResponses, KeyValues, MessageChunk, MessageFragment, ResponseBatch,
+    SmallRange, WatchChunk, WritePrefixFn,
 };
 pub use shards::gets::{GetBatch, ShardGets};
 pub use shards::layout::ExecutorLayout;
 pub use shards::messages::ExecutorMessage;
-pub use shards::shard::{WorkerShard, ShardAction};
+pub use shards::shard::{ShardAction, WorkerShard};
 pub use shards::writes::{WriteGroup, WriteResults};
 pub use user_agent::{ClientQuirk, UserAgent};
 pub use watchers::WatchCounts;

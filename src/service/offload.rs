@@ -1,4 +1,5 @@
-//! Tracks the watch streams that the service has *offloaded*: a worker sends their events for a while (`shards/relay.rs`).
+//! Tracks the watch streams that the service has *offloaded*: a worker sends their events for a
+//! while (`shards/relay.rs`).
 //!
 //! ```text
 //!   busy, and up to date ── Lend ──> offloaded ── a request, a timer, new permissions ── Recall ──+
@@ -6,17 +7,20 @@
 //!            +────────────────────────────────── Return ──────────────────────────────────────────+
 //! ```
 //!
-//! A worker handles only the common case and returns the stream for anything else, so the rules of watches are implemented only in `handlers/watch/mod.rs`. Each event is sent to a worker once, however many of its watchers want it.
+//! A worker handles only the common case and returns the stream for anything else, so the rules of
+//! watches are implemented only in `handlers/watch/mod.rs`. Each event is sent to a worker once,
+//! however many of its watchers want it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::admission::limits::ClientLimits;
 use super::call_id::CallId;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::store::{WorkBudget, EventCursor, StoreEvents, EventFilter, Store};
+use crate::store::{EventCursor, EventFilter, Store, StoreEvents, WorkBudget};
 use crate::types::Revision;
 
-/// The watchers of a stream that is handed to a worker: the watch id, the filter and the first needed revision of each.
+/// The watchers of a stream that is handed to a worker: the watch id, the filter and the first
+/// needed revision of each.
 #[derive(Debug)]
 pub struct OffloadedWatchers(pub(super) Vec<(i64, EventFilter, Revision)>);
 
@@ -31,7 +35,8 @@ pub struct RelayBatch {
 /// The state of a watch stream when a worker returns it to the service.
 #[derive(Debug)]
 pub struct ReturnedStream {
-    /// For each watcher, in the order in which they were offloaded: the first revision that it still needs, and the revision of the last event that the worker sent for it, if any.
+    /// For each watcher, in the order in which they were offloaded: the first revision that it
+    /// still needs, and the revision of the last event that the worker sent for it, if any.
     pub(super) watchers: Vec<(Revision, Option<Revision>)>,
     /// The client has not taken the last response.
     pub(super) awaits_credit: bool,
@@ -57,14 +62,16 @@ impl RelayBatch {
     }
 }
 
-/// The watch streams that workers currently serve, and those that are on their way back to the service.
+/// The watch streams that workers currently serve, and those that are on their way back to the
+/// service.
 #[derive(Default)]
 pub(super) struct OffloadedStreams {
     /// The workers that have offloaded streams, by executor.
     workers: BTreeMap<u16, RelayWorker>,
     /// The first revision whose events have not been sent to the workers.
     next_revision: Revision,
-    /// The streams that were recalled or returned and have not run since. Each has the first revision that it may need, and its state once that has arrived.
+    /// The streams that were recalled or returned and have not run since. Each has the first
+    /// revision that it may need, and its state once that has arrived.
     returning: BTreeMap<CallId, (Revision, Option<ReturnedStream>)>,
     /// The streams of `returning`, sorted by the first revision that they may need.
     returning_by_revision: BTreeSet<(Revision, CallId)>,
@@ -124,24 +131,28 @@ impl OffloadedStreams {
         self.workers.values().flat_map(|worker| &worker.streams).copied().collect()
     }
 
-    /// Returns the first revision that must still be sent to the workers, or `None` if no stream is offloaded.
+    /// Returns the first revision that must still be sent to the workers, or `None` if no stream is
+    /// offloaded.
     pub(super) fn next_revision(&self) -> Option<Revision> {
         (!self.workers.is_empty()).then_some(self.next_revision)
     }
 
-    /// Returns the first revision that a stream needs, if a worker has returned it and its client has not taken the last response.
+    /// Returns the first revision that a stream needs, if a worker has returned it and its client
+    /// has not taken the last response.
     pub(super) fn needed_by(&self, id: CallId) -> Option<Revision> {
         let (needed, returned) = self.returning.get(&id)?;
         returned.as_ref().is_some_and(|stream| stream.awaits_credit).then_some(*needed)
     }
 
-    /// Returns the oldest revision that any offloaded or returning stream may still need from the store.
+    /// Returns the oldest revision that any offloaded or returning stream may still need from the
+    /// store.
     pub(super) fn first_needed(&self) -> Option<Revision> {
         let offloaded = self.workers.values().map(|worker| worker.needed);
         offloaded.chain(self.returning_by_revision.first().map(|(needed, _)| *needed)).min()
     }
 
-    /// Reads the next whole revisions for the workers, up to `scanned`. Returns their events and the last revision read, or `None` if the next revision is too large or no longer available.
+    /// Reads the next whole revisions for the workers, up to `scanned`. Returns their events and
+    /// the last revision read, or `None` if the next revision is too large or no longer available.
     pub(super) fn read(
         &mut self,
         store: &Store,
@@ -150,9 +161,16 @@ impl OffloadedStreams {
     ) -> Option<(StoreEvents, Revision)> {
         let key = [0].into();
         let range_end = [0].into();
-        let all = EventFilter { key, range_end, previous_after: Some(Revision(0)), ..EventFilter::default() };
-        let work_budget =
-            &mut WorkBudget { visits: 4 * limits.keys_per_slice, bytes: limits.max_relayed_bytes() };
+        let all = EventFilter {
+            key,
+            range_end,
+            previous_after: Some(Revision(0)),
+            ..EventFilter::default()
+        };
+        let work_budget = &mut WorkBudget {
+            visits: 4 * limits.keys_per_slice,
+            bytes: limits.max_relayed_bytes(),
+        };
         let mut cursor = EventCursor::at(self.next_revision);
         let events = store.read_events(&all, &mut cursor, scanned, work_budget).ok()?;
         (cursor.offset == 0).then(|| {

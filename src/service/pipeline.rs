@@ -1,6 +1,9 @@
-//! Parses and encodes the messages of `mokv.v1.Pipeline`, which carries many unary calls on one stream. The transport runs the stream, and opens each call in it as an ordinary call.
+//! Parses and encodes the messages of `mokv.v1.Pipeline`, which carries many unary calls on one
+//! stream. The transport runs the stream, and opens each call in it as an ordinary call.
 //!
-//! prost would decode a message as a whole. Here each request stays encoded until its call begins. So a malformed request fails alone, and each request goes through the same admission as a unary call.
+//! prost would decode a message as a whole. Here each request stays encoded until its call begins.
+//! So a malformed request fails alone, and each request goes through the same admission as a unary
+//! call.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{
@@ -13,7 +16,8 @@ use super::methods::{Method, Response};
 use super::response::EncodeResponse;
 use crate::proto::mokv::v1::PipelineResponse;
 
-/// The methods that a pipeline supports, in the order of their protobuf fields in a call and in a result.
+/// The methods that a pipeline supports, in the order of their protobuf fields in a call and in a
+/// result.
 const METHODS: [Method; 7] = {
     use Method::*;
     [Get, Set, Delete, Range, Put, DeleteRange, Txn]
@@ -89,8 +93,11 @@ fn parse_call(mut fields: &[u8], message: &Bytes) -> PipelinedCall {
     let request = match request {
         _ if !is_valid => Err(malformed("PipelineCall")),
         None => Err(Error::UnknownMethod("for this call: its request is missing or new".into())),
-        // A get or delete may share the message's buffer, because decoding copies its key. Other requests are copied, so that a waiting one does not keep the whole message in memory.
-        Some((method @ (Method::Get | Method::Delete), encoded)) => Ok((method, message.slice_ref(encoded))),
+        // A get or delete may share the message's buffer, because decoding copies its key. Other
+        // requests are copied, so that a waiting one does not keep the whole message in memory.
+        Some((method @ (Method::Get | Method::Delete), encoded)) => {
+            Ok((method, message.slice_ref(encoded)))
+        }
         Some((method, encoded)) => Ok((method, Bytes::copy_from_slice(encoded))),
     };
     PipelinedCall { id, timeout_ms, request }
@@ -116,11 +123,17 @@ fn malformed(name: &str) -> Error {
     Error::MalformedMessage(format!("it is no valid {name}"))
 }
 
-/// Appends one result to a `PipelineResponse`. `parts` are the chunks of a response of `method`, or an error status if `method` is `None`.
+/// Appends one result to a `PipelineResponse`. `parts` are the chunks of a response of `method`, or
+/// an error status if `method` is `None`.
 ///
 /// # Panics
 /// When pipelines do not support `method`.
-pub fn put_result(id: u64, method: Option<Method>, parts: &[impl EncodeResponse], out: &mut BytesMut) {
+pub fn put_result(
+    id: u64,
+    method: Option<Method>,
+    parts: &[impl EncodeResponse],
+    out: &mut BytesMut,
+) {
     let number = method.map_or(STATUS, |method| {
         let at = METHODS.iter().position(|known| *known == method);
         FIRST_METHOD + at.expect("it is from an envelope") as u32

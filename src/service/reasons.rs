@@ -2,7 +2,7 @@
 
 use strum::{EnumCount, EnumMessage, VariantArray};
 
-use super::error::{Error, WriteOutcome, OverloadCause};
+use super::error::{Error, OverloadCause, WriteOutcome};
 use crate::replica::NotReadyReason;
 use crate::store::{AuthError, StoreError};
 use crate::types::MemberChangeError;
@@ -12,7 +12,8 @@ impl Error {
     #[must_use]
     pub fn examples() -> Vec<Error> {
         // Leave out `PermissionDenied`, because clients get `Error::Denied` in its place.
-        let auth = AuthError::VARIANTS.iter().filter(|error| **error != AuthError::PermissionDenied);
+        let auth =
+            AuthError::VARIANTS.iter().filter(|error| **error != AuthError::PermissionDenied);
 
         let mut all = Vec::from(own_examples());
         all.extend(store_examples().map(Error::from));
@@ -33,7 +34,8 @@ impl Error {
     }
 }
 
-/// Returns an example of each variant of `Error`, except the two that wrap other errors. The array's length makes compilation fail if a new variant is missing here.
+/// Returns an example of each variant of `Error`, except the two that wrap other errors. The
+/// array's length makes compilation fail if a new variant is missing here.
 #[rustfmt::skip]
 fn own_examples() -> [Error; Error::COUNT - 2] {
     use Error::*;
@@ -57,7 +59,8 @@ fn own_examples() -> [Error; Error::COUNT - 2] {
     ]
 }
 
-/// Returns an example of each variant of `StoreError`, except `Auth`, which wraps an [`AuthError`], and `PrefixQuotaExceeded`, which becomes an [`Error`] of its own.
+/// Returns an example of each variant of `StoreError`, except `Auth`, which wraps an [`AuthError`],
+/// and `PrefixQuotaExceeded`, which becomes an [`Error`] of its own.
 #[rustfmt::skip]
 fn store_examples() -> [StoreError; StoreError::COUNT - 2] {
     use StoreError::*;

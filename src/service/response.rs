@@ -1,8 +1,10 @@
 //! Defines responses that share their keys and values with the store, instead of copying them.
 //!
-//! The connection's executor encodes these responses directly into its buffer. So a value is copied once, and a large range only as fast as its client reads.
+//! The connection's executor encodes these responses directly into its buffer. So a value is copied
+//! once, and a large range only as fast as its client reads.
 //!
-//! The responses that apply builds, and those of small transactions, are ordinary protobuf messages with copied values.
+//! The responses that apply builds, and those of small transactions, are ordinary protobuf messages
+//! with copied values.
 
 use std::collections::VecDeque;
 
@@ -23,7 +25,8 @@ pub(super) const KVS: u8 = 2;
 /// A function that appends the transport's framing for a message of the given length.
 pub type WritePrefixFn = fn(&mut BytesMut, usize);
 
-/// A response that can be encoded as protobuf. It may be one message, several messages, or a chunk of a message.
+/// A response that can be encoded as protobuf. It may be one message, several messages, or a chunk
+/// of a message.
 pub trait EncodeResponse {
     /// Returns the size of the encoding, without prefixes.
     fn len_bytes(&self) -> usize;
@@ -36,12 +39,19 @@ pub trait EncodeResponse {
     /// Appends the encoding, and calls `prefix` at the start of each message.
     fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn);
 
-    /// Like [`put`](EncodeResponse::put), but does not copy large values. The complete encoding is `chunks`, followed by `out`.
-    fn put_sharing(&self, out: &mut BytesMut, prefix: WritePrefixFn, _chunks: &mut VecDeque<Bytes>) {
+    /// Like [`put`](EncodeResponse::put), but does not copy large values. The complete encoding is
+    /// `chunks`, followed by `out`.
+    fn put_sharing(
+        &self,
+        out: &mut BytesMut,
+        prefix: WritePrefixFn,
+        _chunks: &mut VecDeque<Bytes>,
+    ) {
         self.put(out, prefix);
     }
 
-    /// Returns the size of the values that [`put_sharing`](EncodeResponse::put_sharing) does not copy.
+    /// Returns the size of the values that [`put_sharing`](EncodeResponse::put_sharing) does not
+    /// copy.
     fn shared_bytes(&self) -> usize {
         0
     }
@@ -138,12 +148,14 @@ impl EncodeResponse for SmallRange {
     }
 }
 
-/// A whole message, or one chunk of a large message. Concatenating the encoded chunks gives the encoded message.
+/// A whole message, or one chunk of a large message. Concatenating the encoded chunks gives the
+/// encoded message.
 #[derive(Debug)]
 pub enum MessageChunk<M> {
     /// The whole message.
     Whole(M),
-    /// The next fragments of a large message. The first chunk also has the size of the whole message.
+    /// The next fragments of a large message. The first chunk also has the size of the whole
+    /// message.
     Partial(Option<usize>, Vec<MessageFragment>),
 }
 
@@ -184,7 +196,9 @@ impl<M: EncodeResponse> EncodeResponse for MessageChunk<M> {
     fn len_bytes(&self) -> usize {
         match self {
             MessageChunk::Whole(message) => message.len_bytes(),
-            MessageChunk::Partial(_, fragments) => fragments.iter().map(MessageFragment::len_bytes).sum(),
+            MessageChunk::Partial(_, fragments) => {
+                fragments.iter().map(MessageFragment::len_bytes).sum()
+            }
         }
     }
 
@@ -228,7 +242,8 @@ impl<R: EncodeResponse> EncodeResponse for ResponseBatch<R> {
 /// A whole `WatchResponse`, or one chunk of a large one.
 #[derive(Debug)]
 pub struct WatchChunk {
-    /// The size of the whole response, and its fields other than `events`. Only the first chunk has these.
+    /// The size of the whole response, and its fields other than `events`. Only the first chunk has
+    /// these.
     head: Option<(usize, WatchResponse)>,
     pub(super) events: StoreEvents,
     len_bytes: usize,
@@ -240,7 +255,8 @@ impl WatchChunk {
         WatchChunk { head: None, events, len_bytes }
     }
 
-    /// Makes this the first chunk of a response. `head` has the fields other than `events`, and `later_bytes` is the size of all following chunks.
+    /// Makes this the first chunk of a response. `head` has the fields other than `events`, and
+    /// `later_bytes` is the size of all following chunks.
     pub(super) fn with_head(mut self, head: WatchResponse, later_bytes: usize) -> WatchChunk {
         self.len_bytes += head.encoded_len();
         self.head = Some((self.len_bytes + later_bytes, head));
@@ -311,7 +327,8 @@ impl EncodeResponse for WatchChunk {
     }
 }
 
-/// The value of a protobuf field. In an array of fields, the position gives the field number, starting at 1. Zero and empty values are not encoded.
+/// The value of a protobuf field. In an array of fields, the position gives the field number,
+/// starting at 1. Zero and empty values are not encoded.
 enum ProtoField<'a> {
     Bytes(&'a [u8]),
     Number(u64),

@@ -2,7 +2,8 @@
 
 use super::call_id::CallId;
 
-/// Values indexed by the executor and the slot of a call id. Each value is stored with its call's generation, so that the id of an ended call finds nothing.
+/// Values indexed by the executor and the slot of a call id. Each value is stored with its call's
+/// generation, so that the id of an ended call finds nothing.
 pub(super) struct CallSlots<T>(Vec<Vec<Option<(u32, T)>>>);
 
 impl<T> Default for CallSlots<T> {

@@ -1,11 +1,14 @@
 //! A cluster of one member whose disk completes every write at once, for tests and the fuzzer.
 
 use crate::replica::lifecycle::startup::MemberSettings;
-use crate::replica::{self, ReplicaAction, ReplicaInput, Replica};
-use crate::service::{self, CallId, ExecutorLayout, ClientLimits, ExecutorMessage, LogReason, CallOutput, CallRecord, ClientService};
-use crate::storage::{ServerIdentity, SEGMENT_BYTES, DurableStorage};
+use crate::replica::{self, Replica, ReplicaAction, ReplicaInput};
+use crate::service::{
+    self, CallId, CallOutput, CallRecord, ClientLimits, ClientService, ExecutorLayout,
+    ExecutorMessage, LogReason,
+};
+use crate::storage::{DurableStorage, SEGMENT_BYTES, ServerIdentity};
 use crate::store::AuthError;
-use crate::types::{ClusterId, StoreFormat, NodeId};
+use crate::types::{ClusterId, NodeId, StoreFormat};
 use crate::{gossip, raft};
 
 const ID: NodeId = NodeId(1);
@@ -16,7 +19,8 @@ pub(crate) struct SoloCluster {
     pub(crate) logged: Vec<(LogReason, CallRecord)>,
     /// The messages for workers, other than outputs.
     pub(crate) sent: Vec<(usize, ExecutorMessage)>,
-    /// The details of each permission denial. In the outputs, these are replaced by the plain error, which is easier to compare.
+    /// The details of each permission denial. In the outputs, these are replaced by the plain
+    /// error, which is easier to compare.
     pub(crate) denials: Vec<String>,
     /// The number of jobs that have run, such as hashes of passwords.
     pub(crate) jobs: usize,
@@ -38,7 +42,12 @@ impl SoloCluster {
         max_memory_bytes: usize,
         history_bytes: usize,
     ) -> SoloCluster {
-        SoloCluster::with_layout(limits, max_memory_bytes, history_bytes, ExecutorLayout { executors: 1 })
+        SoloCluster::with_layout(
+            limits,
+            max_memory_bytes,
+            history_bytes,
+            ExecutorLayout { executors: 1 },
+        )
     }
 
     /// Like `with_history`, with several executors. The caller must run the workers.
@@ -54,7 +63,8 @@ impl SoloCluster {
         })
     }
 
-    /// Returns a server that has not created its cluster yet. `change` adjusts the default configuration of its replica.
+    /// Returns a server that has not created its cluster yet. `change` adjusts the default
+    /// configuration of its replica.
     pub(crate) fn with_config(
         limits: ClientLimits,
         layout: ExecutorLayout,
@@ -63,9 +73,14 @@ impl SoloCluster {
         let mut config = SoloCluster::config(layout);
         change(&mut config);
 
-        let (storage, _) = DurableStorage::create(ServerIdentity { node: ID, cluster: None }, SEGMENT_BYTES);
-        let replica =
-            Replica::new(config.scaled_to_memory(), storage, raft::RecoveredRaftState::default(), 0);
+        let (storage, _) =
+            DurableStorage::create(ServerIdentity { node: ID, cluster: None }, SEGMENT_BYTES);
+        let replica = Replica::new(
+            config.scaled_to_memory(),
+            storage,
+            raft::RecoveredRaftState::default(),
+            0,
+        );
         let config = service::ServiceConfig { limits, layout, jwt: None };
         SoloCluster {
             service: ClientService::new(replica, config),
@@ -111,7 +126,9 @@ impl SoloCluster {
 
     /// Runs until the server leads its cluster.
     pub(crate) fn ready(mut self) -> SoloCluster {
-        while !self.service.is_ready() || self.service.replica().store().format() < StoreFormat::LATEST {
+        while !self.service.is_ready()
+            || self.service.replica().store().format() < StoreFormat::LATEST
+        {
             assert!(self.run(10).is_empty() && self.now_ms < 60_000, "it does not become ready");
         }
         self
@@ -144,7 +161,9 @@ impl SoloCluster {
                 is_busy = true;
                 match action {
                     ReplicaAction::Write { .. } if self.is_disk_hung => {}
-                    ReplicaAction::Write { queue, .. } => service.replica_input(ReplicaInput::DiskDone(queue), now_ms),
+                    ReplicaAction::Write { queue, .. } => {
+                        service.replica_input(ReplicaInput::DiskDone(queue), now_ms)
+                    }
                     ReplicaAction::ResolveSeeds { .. } => {
                         service.replica_input(ReplicaInput::Seeds(Default::default()), now_ms)
                     }
@@ -156,7 +175,10 @@ impl SoloCluster {
         let mut outputs = Vec::new();
         while let Some(action) = service.poll() {
             match action {
-                service::ServiceAction::Output(call, CallOutput::End(Err(service::Error::Denied(detail)))) => {
+                service::ServiceAction::Output(
+                    call,
+                    CallOutput::End(Err(service::Error::Denied(detail))),
+                ) => {
                     self.denials.push(detail);
                     outputs.push((call, CallOutput::End(Err(AuthError::PermissionDenied.into()))));
                 }
@@ -165,7 +187,9 @@ impl SoloCluster {
                     self.jobs += 1;
                     service.job_done(call, job.run([now_ms as u8; 48]), now_ms)
                 }
-                service::ServiceAction::Log(log_reason, record) => self.logged.push((log_reason, *record)),
+                service::ServiceAction::Log(log_reason, record) => {
+                    self.logged.push((log_reason, *record))
+                }
                 service::ServiceAction::Send(to, message) => self.sent.push((to, message)),
                 service::ServiceAction::Grouped(writes) => self.grouped += writes,
                 service::ServiceAction::Served(_)

@@ -1,10 +1,12 @@
 //! Recognizes, by the header `user-agent`, the client libraries that need special handling.
 //!
-//! The patterns deliberately match in different ways. Released servers use exactly these rules, so unifying them would change the responses that some clients get.
+//! The patterns deliberately match in different ways. Released servers use exactly these rules, so
+//! unifying them would change the responses that some clients get.
 
 use strum::VariantArray;
 
-/// The quirks of known clients. A client has the quirk of every pattern that its user agent matches.
+/// The quirks of known clients. A client has the quirk of every pattern that its user agent
+/// matches.
 const CLIENTS: [(AgentPattern, ClientQuirk); 9] = [
     (AgentPattern::Product("grpc-go/"), ClientQuirk::DropsCancelReasons),
     (AgentPattern::Product("grpc-go/"), ClientQuirk::FailsOverByText),
@@ -14,7 +16,8 @@ const CLIENTS: [(AgentPattern, ClientQuirk); 9] = [
     (AgentPattern::Anywhere("tonic/"), ClientQuirk::LimitsSmallFrames),
     (AgentPattern::Anywhere("grpc"), ClientQuirk::AcceptsDetails),
     (AgentPattern::Anywhere("connect-"), ClientQuirk::AcceptsDetails),
-    // A gRPC library appends its name to the program's, so a truncated user agent may have lost it. Assume such a library.
+    // A gRPC library appends its name to the program's, so a truncated user agent may have lost it.
+    // Assume such a library.
     (AgentPattern::Truncated, ClientQuirk::AcceptsDetails),
 ];
 
@@ -25,9 +28,12 @@ pub enum ClientQuirk {
     DropsCancelReasons,
     /// After a lost majority, the client tries another member only if the error omits the cause.
     FailsOverByText,
-    /// The client may be that of mökv's Go predecessor, which calls `GetServers` again only when a connection breaks.
+    /// The client may be that of mökv's Go predecessor, which calls `GetServers` again only when a
+    /// connection breaks.
     KeepsServerList,
-    /// The client reads past revisions to detect a cluster that was rolled back, and learns from a compacted watch how far back the history reaches. Neither works if its watch resumes below the compacted revision.
+    /// The client reads past revisions to detect a cluster that was rolled back, and learns from a
+    /// compacted watch how far back the history reaches. Neither works if its watch resumes below
+    /// the compacted revision.
     ChecksLineage,
     /// The client displays the text of an error, and does not compare it with etcd's texts.
     ShowsErrorText,
@@ -140,7 +146,10 @@ mod tests {
             let found = ClientQuirk::VARIANTS.iter().copied().filter(|quirk| agent.has(*quirk));
 
             assert_eq!(Vec::from_iter(found), *expected, "{header}");
-            assert!(agent.matches_header(header.as_bytes()) && !agent.matches_header(b"other"), "{header}");
+            assert!(
+                agent.matches_header(header.as_bytes()) && !agent.matches_header(b"other"),
+                "{header}"
+            );
         }
     }
 }

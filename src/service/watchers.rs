@@ -4,9 +4,12 @@
 //!   parked in an index ── the scan finds its event ──> woken ── taken by its call, which reads the store ──> parked
 //! ```
 //!
-//! A single scan follows the events of the store, and wakes the matching watchers. A watcher has no event queue, only the next revision that it needs, so it reads past and new events in the same way. A watcher whose client does not read stays out of the index, so it adds no cost to writes.
+//! A single scan follows the events of the store, and wakes the matching watchers. A watcher has no
+//! event queue, only the next revision that it needs, so it reads past and new events in the same
+//! way. A watcher whose client does not read stays out of the index, so it adds no cost to writes.
 //!
-//! The index stores each range under the longest common prefix of its keys. For an event, the scan looks up its key, and each prefix of that key whose length some range uses.
+//! The index stores each range under the longest common prefix of its keys. For an event, the scan
+//! looks up its key, and each prefix of that key whose length some range uses.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
@@ -30,7 +33,8 @@ const LAG_SCAN_RESULTS: usize = 40;
 /// All watchers of an executor. `C` is the type that identifies a call.
 pub(super) struct WatcherRegistry<C> {
     all: Slab<KeyWatcher<C>>,
-    /// The index of parked watchers, which have read all their events and wait for the next. Its key is the hash of a watcher's key or prefix.
+    /// The index of parked watchers, which have read all their events and wait for the next. Its
+    /// key is the hash of a watcher's key or prefix.
     parked: BTreeMap<u32, SmallVec<WatcherSlot, 4>>,
     /// For each prefix length, the number of watched ranges whose prefix has that length.
     prefix_lengths: BTreeMap<usize, usize>,
@@ -51,13 +55,16 @@ struct PendingWakeups {
     cause: WakeCause,
     /// The index buckets that remain to be visited. The last one is visited next.
     hashes: SmallVec<u32, 4>,
-    /// The number of watchers that remain to be visited in the current bucket. They are visited from last to first, so a concurrent `swap_remove`, which moves only the last watcher, cannot make the scan skip one.
+    /// The number of watchers that remain to be visited in the current bucket. They are visited
+    /// from last to first, so a concurrent `swap_remove`, which moves only the last watcher, cannot
+    /// make the scan skip one.
     left: usize,
 }
 
 enum WakeCause {
     Event(Version),
-    /// A snapshot has replaced the store, whose events now begin at this revision. Any watcher may have lost events, so all are woken.
+    /// A snapshot has replaced the store, whose events now begin at this revision. Any watcher may
+    /// have lost events, so all are woken.
     HistoryLost(Revision),
 }
 
@@ -88,7 +95,8 @@ pub(super) struct KeyWatcher<C> {
     pub(super) filter: EventFilter,
     pub(super) state: WatchState,
     pub(super) call: C,
-    /// The first revision that this watcher needs. While it is parked, it also needs nothing before the position of the scan.
+    /// The first revision that this watcher needs. While it is parked, it also needs nothing before
+    /// the position of the scan.
     next: Revision,
     prefix_hash: u32,
     /// The watcher's position in its bucket of the index, or `None` if it is not parked.
@@ -101,7 +109,9 @@ pub(super) struct WatchState {
     pub(super) id: i64,
     /// The start revision that the client requested, or 0.
     pub(super) start: Revision,
-    /// The earliest revision at which the client may resume this watch. etcd's Go client resumes after its last event. If the last response had no event, it resumes at that response's revision and not after it.
+    /// The earliest revision at which the client may resume this watch. etcd's Go client resumes
+    /// after its last event. If the last response had no event, it resumes at that response's
+    /// revision and not after it.
     pub(super) resumes_at: Revision,
     pub(super) accepts_fragments: bool,
     pub(super) wants_progress: bool,
@@ -148,8 +158,15 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         self[slot].next
     }
 
-    /// Adds a watcher for the events from revision `next` on. `last` is the store's current revision, after which the scan restarts if this is the only watcher.
-    pub(super) fn add(&mut self, call: C, filter: EventFilter, next: Revision, last: Revision) -> WatcherSlot {
+    /// Adds a watcher for the events from revision `next` on. `last` is the store's current
+    /// revision, after which the scan restarts if this is the only watcher.
+    pub(super) fn add(
+        &mut self,
+        call: C,
+        filter: EventFilter,
+        next: Revision,
+        last: Revision,
+    ) -> WatcherSlot {
         if self.all.is_empty() {
             self.scan = EventCursor::at(last.next());
             self.waking = None;
@@ -175,7 +192,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         count_down(&mut self.behind, before);
     }
 
-    /// Removes a parked watcher from the index, because its stream is offloaded to a worker. Returns the first revision that it needs.
+    /// Removes a parked watcher from the index, because its stream is offloaded to a worker.
+    /// Returns the first revision that it needs.
     pub(super) fn offload(&mut self, slot: WatcherSlot) -> Revision {
         self.unpark(slot);
         let next = self[slot].next;
@@ -193,7 +211,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         parked.copied().filter(|slot| self[*slot].wants(event))
     }
 
-    /// Parks a watcher that its call has finished reading with. Wakes it again instead if the scan is already past its next revision, because it may have missed an event.
+    /// Parks a watcher that its call has finished reading with. Wakes it again instead if the scan
+    /// is already past its next revision, because it may have missed an event.
     pub(super) fn park_or_wake(&mut self, slot: WatcherSlot) {
         let KeyWatcher { call, next, prefix_hash, .. } = self[slot];
         if (next, 0) < (self.scan.revision, self.scan.offset) {
@@ -205,7 +224,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         parked.push(slot);
     }
 
-    /// Wakes a watcher if it is parked. Returns true if its call had no woken watcher before, and so must be scheduled.
+    /// Wakes a watcher if it is parked. Returns true if its call had no woken watcher before, and
+    /// so must be scheduled.
     pub(super) fn wake(&mut self, slot: WatcherSlot) -> bool {
         if !self.unpark(slot) {
             return false;
@@ -215,7 +235,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         woken.len() == 1
     }
 
-    /// Takes the woken watchers of a call. The call must pass each of them to `park_or_wake` or `remove`.
+    /// Takes the woken watchers of a call. The call must pass each of them to `park_or_wake` or
+    /// `remove`.
     pub(super) fn take_woken(&mut self, call: C) -> Vec<WatcherSlot> {
         self.woken.remove(&call).unwrap_or_default()
     }
@@ -224,7 +245,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         self.woken.contains_key(&call)
     }
 
-    /// Removes a watcher and returns its filter. The watcher must be parked or taken by its call, and not in the list of woken watchers.
+    /// Removes a watcher and returns its filter. The watcher must be parked or taken by its call,
+    /// and not in the list of woken watchers.
     pub(super) fn remove(&mut self, slot: WatcherSlot) -> EventFilter {
         self.unpark(slot);
         let KeyWatcher { filter, next, .. } = self.all.remove(slot as usize);
@@ -279,8 +301,11 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
             self.scan.offset += 1;
             let hashes = self.hashes_of(event.key());
             if !hashes.is_empty() {
-                let waking =
-                    PendingWakeups { cause: WakeCause::Event(event.clone()), hashes, left: usize::MAX };
+                let waking = PendingWakeups {
+                    cause: WakeCause::Event(event.clone()),
+                    hashes,
+                    left: usize::MAX,
+                };
                 self.continue_waking(waking, &mut visits, &mut calls);
             }
             if self.waking.is_some() {
@@ -292,7 +317,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         calls
     }
 
-    /// Returns the history that the store should keep for the watchers. Watchers whose events are already freed are ignored, because more history would not help them.
+    /// Returns the history that the store should keep for the watchers. Watchers whose events are
+    /// already freed are ignored, because more history would not help them.
     pub(super) fn needed_history(
         &self,
         store: &Store,
@@ -306,9 +332,11 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         (!self.all.is_empty()).then_some(WatchedHistory { needed, wanted, max_bytes })
     }
 
-    /// Returns the watchers that are furthest behind revision `last`, each with its lag in revisions.
+    /// Returns the watchers that are furthest behind revision `last`, each with its lag in
+    /// revisions.
     ///
-    /// One call visits only the next part of all watchers, and the results of the previous call. `needed_by` returns the next revision of a stream that was offloaded.
+    /// One call visits only the next part of all watchers, and the results of the previous call.
+    /// `needed_by` returns the next revision of a stream that was offloaded.
     pub(super) fn lag_scan(
         &self,
         lag_scan: &mut LagScan,
@@ -349,8 +377,14 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         hashes.filter(|hash| self.parked.contains_key(hash)).collect()
     }
 
-    /// Wakes the parked watchers that match the cause of `waking`. If `visits` runs out first, saves the remaining work for the next scan.
-    fn continue_waking(&mut self, mut waking: PendingWakeups, visits: &mut usize, calls: &mut Vec<C>) {
+    /// Wakes the parked watchers that match the cause of `waking`. If `visits` runs out first,
+    /// saves the remaining work for the next scan.
+    fn continue_waking(
+        &mut self,
+        mut waking: PendingWakeups,
+        visits: &mut usize,
+        calls: &mut Vec<C>,
+    ) {
         while let Some(hash) = waking.hashes.last() {
             if *visits == 0 {
                 self.waking = Some(waking);
@@ -436,7 +470,8 @@ impl<C> IndexMut<WatcherSlot> for WatcherRegistry<C> {
 /// Returns a prefix of all keys of a range, or `None` for a single key.
 pub(super) fn range_prefix<'a>(key: &'a [u8], range_end: &[u8]) -> Option<&'a [u8]> {
     let (last, front) = range_end.split_last()?;
-    // Compare with the range end minus one. For example, all keys from "ab" up to but excluding "ac" begin with "ab".
+    // Compare with the range end minus one. For example, all keys from "ab" up to but excluding
+    // "ac" begin with "ab".
     let below_end = front.iter().copied().chain(last.checked_sub(1));
     Some(&key[..key.iter().zip(below_end).take_while(|(start, end)| *start == end).count()])
 }

@@ -1,6 +1,8 @@
 //! Stores a server's Paxos acceptor state while a cluster is being bootstrapped.
 //!
-//! The promised ballot is stored in the [identity](super::identity) record. The accepted proposal is too large for that record, so it has its own file, named "founding", which is replaced atomically by a rename:
+//! The promised ballot is stored in the [identity](super::identity) record. The accepted proposal
+//! is too large for that record, so it has its own file, named "founding", which is replaced
+//! atomically by a rename:
 //!
 //! ```text
 //!  0        4        8        16
@@ -9,28 +11,32 @@
 //!  +--------+--------+--------+----------+
 //! ```
 //!
-//! The file is valid only while the identity record has a promised ballot and the same node id. Otherwise it is left over, and recovery removes it.
+//! The file is valid only while the identity record has a promised ballot and the same node id.
+//! Otherwise it is left over, and recovery removes it.
 
 use bytes::{Buf, BufMut};
 
 use super::DurableStorage;
 use super::identity::StoredPromise;
-use super::op::{BlockWrite, DiskReader, DiskOp, FileName};
+use super::op::{BlockWrite, DiskOp, DiskReader, FileName};
 use super::recovery::{CorruptionKind, RecoveryError};
 use crate::types::{AcceptorState, NodeId};
 
 const FILE: FileName = FileName::BootstrapProposal;
-/// The maximum number of bytes to read from the file. A larger proposal could not have arrived in a gossip push-pull.
+/// The maximum number of bytes to read from the file. A larger proposal could not have arrived in a
+/// gossip push-pull.
 const MAX_FILE_BYTES: usize = (1 << 20) + (4 << 10);
 
 impl DurableStorage {
-    /// Returns the most recently stored Paxos acceptor state. It is reset when the server joins a cluster.
+    /// Returns the most recently stored Paxos acceptor state. It is reset when the server joins a
+    /// cluster.
     #[must_use]
     pub fn acceptor(&self) -> &AcceptorState {
         &self.acceptor
     }
 
-    /// Returns the disk operations that store a new acceptor state. After a crash, the new promised ballot may be durable without the newly accepted proposal.
+    /// Returns the disk operations that store a new acceptor state. After a crash, the new promised
+    /// ballot may be durable without the newly accepted proposal.
     #[must_use]
     pub fn store_acceptor(&mut self, next: AcceptorState) -> Vec<DiskOp> {
         let mut ops = Vec::new();
@@ -52,7 +58,8 @@ impl DurableStorage {
         ops
     }
 
-    /// Discards the acceptor state. Returns the operations that rewrite the identity record without the promised ballot, and remove the proposal's file.
+    /// Discards the acceptor state. Returns the operations that rewrite the identity record without
+    /// the promised ballot, and remove the proposal's file.
     pub(super) fn drop_acceptor(&mut self) -> Vec<DiskOp> {
         let mut ops = self.store_promise(None);
         ops.extend(std::mem::take(&mut self.acceptor).entry.map(|_| DiskOp::Remove { file: FILE }));
@@ -60,20 +67,26 @@ impl DurableStorage {
     }
 }
 
-/// Reads the acceptor state of `node`, whose identity record contains `promise`. Adds the removal of a left-over file to `repairs`.
+/// Reads the acceptor state of `node`, whose identity record contains `promise`. Adds the removal
+/// of a left-over file to `repairs`.
 pub(super) fn recover(
     disk: &impl DiskReader,
     files: &[FileName],
     (node, promise): (NodeId, Option<StoredPromise>),
     repairs: &mut Vec<DiskOp>,
 ) -> Result<AcceptorState, RecoveryError> {
-    let promised = if let Some(StoredPromise::Ballot(ballot)) = promise { Some(ballot) } else { None };
+    let promised =
+        if let Some(StoredPromise::Ballot(ballot)) = promise { Some(ballot) } else { None };
     let mut stored = None;
     if files.contains(&FILE) {
         if promised.is_some() {
             let read = disk.read_at(FILE, 0, MAX_FILE_BYTES);
             let bytes = read.map_err(|source| RecoveryError::Read { file: FILE, source })?;
-            let corrupt = RecoveryError::Corrupt { file: FILE, offset: 0, corruption: CorruptionKind::Record };
+            let corrupt = RecoveryError::Corrupt {
+                file: FILE,
+                offset: 0,
+                corruption: CorruptionKind::Record,
+            };
             let (owner, acceptor) = decode(&bytes).ok_or(corrupt)?;
             stored = (owner == node).then_some(acceptor);
         }
@@ -104,7 +117,8 @@ fn decode(mut bytes: &[u8]) -> Option<(NodeId, AcceptorState)> {
     let len_bytes = bytes.try_get_u32_le().ok()? as usize;
     let node = bytes.try_get_u64_le().ok()?;
     let body = bytes.get(..len_bytes)?;
-    let is_checksum_valid = crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
+    let is_checksum_valid =
+        crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
     let acceptor = AcceptorState::from_bytes(body).filter(|_| is_checksum_valid)?;
     Some((NodeId(node), acceptor))
 }

@@ -1,4 +1,5 @@
-//! Tracks the files of a server's data directory, and translates changes such as log appends and snapshots into disk operations.
+//! Tracks the files of a server's data directory, and translates changes such as log appends and
+//! snapshots into disk operations.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +9,14 @@ use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind};
 use super::end_mark::LogEndMark;
 use super::hard_state;
 use super::identity::{ServerIdentity, StoredPromise};
-use super::op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName, SnapshotSource};
+use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, DiskReader, FileName, SnapshotSource};
 use super::recovery::{self, RecoveredState, RecoveryError};
 use super::scrub::ScrubState;
 use super::snapshot::SnapshotWriteError;
-use super::wal::{LogExtent, LastBlock, WriteAheadLog};
+use super::wal::{LastBlock, LogExtent, WriteAheadLog};
 use crate::types::{
-    AcceptorState, ClusterId, Entry, StoreFormat, HardState, Index, LogSpace, SnapshotMeta, StoredLogSummary,
+    AcceptorState, ClusterId, Entry, HardState, Index, LogSpace, SnapshotMeta, StoreFormat,
+    StoredLogSummary,
 };
 
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
@@ -33,7 +35,8 @@ pub struct DiskUsage {
     pub unfinished_bytes: u64,
 }
 
-/// The durable state of one server. Its methods do no I/O: they return [`DiskOp`]s, which the caller must execute in the order that the docs of the `storage` module define.
+/// The durable state of one server. Its methods do no I/O: they return [`DiskOp`]s, which the
+/// caller must execute in the order that the docs of the `storage` module define.
 #[derive(Debug)]
 pub struct DurableStorage {
     identity: ServerIdentity,
@@ -51,7 +54,9 @@ pub struct DurableStorage {
 }
 
 impl DurableStorage {
-    /// Creates the storage of a new server in an empty directory. The directory belongs to `identity` once all returned operations are done. If the server crashes before that, recovery treats the directory as empty.
+    /// Creates the storage of a new server in an empty directory. The directory belongs to
+    /// `identity` once all returned operations are done. If the server crashes before that,
+    /// recovery treats the directory as empty.
     #[must_use]
     pub fn create(identity: ServerIdentity, segment_bytes: u64) -> (DurableStorage, Vec<DiskOp>) {
         let mut ops = Vec::new();
@@ -63,7 +68,8 @@ impl DurableStorage {
 
         let wal = WriteAheadLog::create(identity.node, segment_bytes, &mut ops);
 
-        // The identity file appears last, by a rename. Its presence proves that the other files are durable.
+        // The identity file appears last, by a rename. Its presence proves that the other files are
+        // durable.
         let temp = FileName::IdentityTemp;
         ops.push(DiskOp::Create { file: temp, len_bytes: DUAL_RECORD_BYTES });
         let mut identity_record = DualRecord::new(temp, ServerIdentity::KIND);
@@ -75,7 +81,15 @@ impl DurableStorage {
         let identity_record = identity_record.renamed(ServerIdentity::FILE);
         let hard_state = (HardState::default(), hard_state_record);
         let snapshots = SnapshotFiles::default();
-        (DurableStorage::from_parts((identity, identity_record), hard_state, (wal, None), snapshots), ops)
+        (
+            DurableStorage::from_parts(
+                (identity, identity_record),
+                hard_state,
+                (wal, None),
+                snapshots,
+            ),
+            ops,
+        )
     }
 
     /// Recovers the storage from a data directory. Returns `None` if no server has started there
@@ -90,7 +104,8 @@ impl DurableStorage {
         recovery::recover(disk, segment_bytes)
     }
 
-    /// Recovers the storage like [`open`](DurableStorage::open), and also reads all log entries into memory, so that tests can compare them.
+    /// Recovers the storage like [`open`](DurableStorage::open), and also reads all log entries
+    /// into memory, so that tests can compare them.
     ///
     /// # Errors
     /// As for [`open`](DurableStorage::open).
@@ -105,23 +120,35 @@ impl DurableStorage {
             Ok(())
         })?;
         assert_eq!(entries.len() as u64, recovered.entries.count(), "the extents have every entry");
-        let RecoveredState { storage, identity, hard_state, snapshot, repairs, report, .. } = recovered;
-        Ok(Some(RecoveredState { storage, identity, hard_state, snapshot, entries, repairs, report }))
+        let RecoveredState { storage, identity, hard_state, snapshot, repairs, report, .. } =
+            recovered;
+        Ok(Some(RecoveredState {
+            storage,
+            identity,
+            hard_state,
+            snapshot,
+            entries,
+            repairs,
+            report,
+        }))
     }
 
-    /// Returns the extent on disk that starts with the entry at `first`, or `None` if the log does not contain that entry.
+    /// Returns the extent on disk that starts with the entry at `first`, or `None` if the log does
+    /// not contain that entry.
     #[must_use]
     pub fn find_extent(&self, first: Index) -> Option<LogExtent> {
         self.wal.find(first)
     }
 
-    /// Returns whether the segment of `extent` is still part of the log. If it is not, its file may have been removed or reused.
+    /// Returns whether the segment of `extent` is still part of the log. If it is not, its file may
+    /// have been removed or reused.
     #[must_use]
     pub fn is_extent_live(&self, extent: &LogExtent) -> bool {
         self.wal.contains_segment(extent.segment())
     }
 
-    /// Records that a read found corruption in `extent`, so that [`repair`](DurableStorage::repair) removes its segment. The segment must still be part of the log.
+    /// Records that a read found corruption in `extent`, so that [`repair`](DurableStorage::repair)
+    /// removes its segment. The segment must still be part of the log.
     pub fn record_corruption(&mut self, extent: &LogExtent) {
         self.wal.record_corruption(extent.segment());
     }
@@ -157,10 +184,13 @@ impl DurableStorage {
         [self.identity_record, self.hard_state_record]
     }
 
-    /// Returns the bytes that each copy in `file` should contain. `file` is that of the identity or of the hard state.
+    /// Returns the bytes that each copy in `file` should contain. `file` is that of the identity or
+    /// of the hard state.
     pub(super) fn record_copy(&self, file: FileName) -> Bytes {
         match file {
-            ServerIdentity::FILE => self.identity_record.encode(&self.identity.encode_with_promise(self.promise)),
+            ServerIdentity::FILE => {
+                self.identity_record.encode(&self.identity.encode_with_promise(self.promise))
+            }
             _ => self.hard_state_record.encode(&hard_state::encode(self.hard_state)),
         }
     }
@@ -171,7 +201,8 @@ impl DurableStorage {
         self.identity
     }
 
-    /// Returns the store format that a release must support to read this log, if it is above 3. The log entry that upgrades to it may not be committed yet.
+    /// Returns the store format that a release must support to read this log, if it is above 3. The
+    /// log entry that upgrades to it may not be committed yet.
     #[must_use]
     pub fn log_format(&self) -> Option<StoreFormat> {
         self.wal.format()
@@ -198,7 +229,10 @@ impl DurableStorage {
         let log_bytes = self.wal.file_bytes();
         let spare_bytes = self.wal.spare_bytes();
 
-        debug_assert!(self.wal.free_bytes() <= log_bytes, "the free space is part of the log's files");
+        debug_assert!(
+            self.wal.free_bytes() <= log_bytes,
+            "the free space is part of the log's files"
+        );
         DiskUsage {
             total_bytes: kept_bytes + unfinished.clone().sum::<u64>() + log_bytes + spare_bytes,
             essential_bytes: newest_bytes + log_bytes - self.wal.free_bytes(),
@@ -250,7 +284,9 @@ impl DurableStorage {
         self.identity_record.update(&self.identity.encode_with_promise(promise))
     }
 
-    /// Returns the operations that write a new term or vote, and then `entries`. Everything is durable once they are done. The entries must be consecutive and start at most one past the last index. They replace all existing entries from their first index on.
+    /// Returns the operations that write a new term or vote, and then `entries`. Everything is
+    /// durable once they are done. The entries must be consecutive and start at most one past the
+    /// last index. They replace all existing entries from their first index on.
     ///
     /// # Panics
     /// Panics if the hard state is older than the last one, or if the entries leave a gap.
@@ -267,29 +303,35 @@ impl DurableStorage {
         ops
     }
 
-    /// Returns the background operations that create a spare segment, or `None` if no spare is needed or one is already being created. If an append needs a new segment before the spare is ready, it creates one itself.
+    /// Returns the background operations that create a spare segment, or `None` if no spare is
+    /// needed or one is already being created. If an append needs a new segment before the spare is
+    /// ready, it creates one itself.
     #[must_use]
     pub fn prepare_spare(&mut self) -> Option<Vec<DiskOp>> {
         self.wal.prepare_spare()
     }
 
-    /// Records that the operations of the last [`prepare_spare`](DurableStorage::prepare_spare) are done.
+    /// Records that the operations of the last [`prepare_spare`](DurableStorage::prepare_spare) are
+    /// done.
     pub fn spare_ready(&mut self) {
         self.wal.spare_ready();
     }
 
-    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the creation.
+    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the
+    /// creation.
     pub fn spare_failed_disk_full(&mut self) {
         self.wal.spare_failed_disk_full();
     }
 
-    /// Returns how many of `entries` fit into the last segment and the spare segments, without creating a file.
+    /// Returns how many of `entries` fit into the last segment and the spare segments, without
+    /// creating a file.
     #[must_use]
     pub fn count_fitting(&self, entries: &[Entry]) -> usize {
         self.wal.count_fitting(entries)
     }
 
-    /// Returns how many [log bytes](Entry::log_bytes) can be appended without creating a file, and thus even on a full disk.
+    /// Returns how many [log bytes](Entry::log_bytes) can be appended without creating a file, and
+    /// thus even on a full disk.
     #[must_use]
     pub fn allocated_bytes(&self) -> usize {
         self.wal.allocated_bytes() as usize
@@ -301,7 +343,8 @@ impl DurableStorage {
         self.wal.space()
     }
 
-    /// Begins a snapshot of the store at `index`. Any unfinished snapshot from the same source is discarded.
+    /// Begins a snapshot of the store at `index`. Any unfinished snapshot from the same source is
+    /// discarded.
     #[must_use]
     pub fn snapshot_begin(&mut self, source: SnapshotSource, index: Index) -> Vec<DiskOp> {
         let mut ops = self.snapshot_abort(source);
@@ -333,11 +376,16 @@ impl DurableStorage {
 
         let file = FileName::SnapshotTemp(source, writing.index);
         writing.len_bytes += data.len() as u64;
-        debug_assert!(writing.len_bytes.is_multiple_of(BLOCK_BYTES as u64), "a snapshot has whole blocks");
+        debug_assert!(
+            writing.len_bytes.is_multiple_of(BLOCK_BYTES as u64),
+            "a snapshot has whole blocks"
+        );
         Ok(vec![DiskOp::Write(BlockWrite::new(file, offset, vec![data]))])
     }
 
-    /// Returns the operations that make the snapshot of `source` durable under its final name. It must be completely written and, if it was received, verified. Call [`snapshot_durable`](DurableStorage::snapshot_durable) when the operations are done.
+    /// Returns the operations that make the snapshot of `source` durable under its final name. It
+    /// must be completely written and, if it was received, verified. Call
+    /// [`snapshot_durable`](DurableStorage::snapshot_durable) when the operations are done.
     ///
     /// # Panics
     /// Panics if `source` has begun no snapshot.
@@ -349,7 +397,9 @@ impl DurableStorage {
         vec![DiskOp::Sync { file: from }, DiskOp::Rename { from, to }, DiskOp::SyncDir]
     }
 
-    /// Records that the operations of [`snapshot_finish`](DurableStorage::snapshot_finish) are done, so the snapshot now covers the log up to its index. Returns the operations that remove older snapshots that are no longer needed.
+    /// Records that the operations of [`snapshot_finish`](DurableStorage::snapshot_finish) are
+    /// done, so the snapshot now covers the log up to its index. Returns the operations that remove
+    /// older snapshots that are no longer needed.
     ///
     /// # Panics
     /// Panics if `source` has begun no snapshot.
@@ -376,14 +426,16 @@ impl DurableStorage {
         ops
     }
 
-    /// Frees disk space: removes the older snapshot or, if there is none, all spare segments but one.
+    /// Frees disk space: removes the older snapshot or, if there is none, all spare segments but
+    /// one.
     #[must_use]
     pub fn remove_excess(&mut self) -> Vec<DiskOp> {
         let ops = self.snapshots.keep_newest(1);
         if ops.is_empty() { self.wal.remove_spares(1) } else { ops }
     }
 
-    /// Removes from the log the segments that hold only entries before `first_retained`. Their files are deleted or kept for reuse.
+    /// Removes from the log the segments that hold only entries before `first_retained`. Their
+    /// files are deleted or kept for reuse.
     ///
     /// # Panics
     /// Panics if no durable snapshot covers the entries before `first_retained`.
@@ -458,7 +510,8 @@ impl SnapshotFiles {
         self.writing.get(&source).expect("a snapshot of this source was begun")
     }
 
-    /// Adds a durable snapshot, and returns the operations that remove those that are no longer needed.
+    /// Adds a durable snapshot, and returns the operations that remove those that are no longer
+    /// needed.
     fn add(&mut self, index: Index, len_bytes: u64) -> Vec<DiskOp> {
         // A snapshot at the same or a later index replaces a corrupt one.
         if Some(index) >= self.newest() {

@@ -25,7 +25,10 @@
 //! | between the two          | n+1             | n, torn or n+1  | n+1       |
 //! | after copy 1 is durable  | n+1             | n+1             | n+1       |
 //!
-//! A complete update is thus never lost. Corruption of one copy never brings an older value back, because both copies hold the last complete update. An update in progress may or may not survive. Recovery therefore makes the value that it has read durable in both copies before anything depends on it.
+//! A complete update is thus never lost. Corruption of one copy never brings an older value back,
+//! because both copies hold the last complete update. An update in progress may or may not survive.
+//! Recovery therefore makes the value that it has read durable in both copies before anything
+//! depends on it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -39,7 +42,8 @@ const HEADER_BYTES: usize = 20;
 /// A copy fits into a sector of 512 bytes, which most disks write atomically.
 const MAX_PAYLOAD_BYTES: usize = 512 - HEADER_BYTES;
 
-/// The kind of a record. It is stored in the header, so that one record cannot be mistaken for another.
+/// The kind of a record. It is stored in the header, so that one record cannot be mistaken for
+/// another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordKind {
     Identity = 1,
@@ -61,7 +65,8 @@ pub(super) struct DualRecord {
 pub(super) struct RecordRead {
     pub(super) record: DualRecord,
     pub(super) payload: Bytes,
-    /// The operations that make both copies durable and equal to the newest one. They must run before anything depends on the payload.
+    /// The operations that make both copies durable and equal to the newest one. They must run
+    /// before anything depends on the payload.
     pub(super) repairs: Vec<DiskOp>,
     /// True if one copy was older than the other, or corrupt.
     pub(super) copies_differed: bool,
@@ -78,7 +83,8 @@ impl DualRecord {
         DualRecord { file, ..self }
     }
 
-    /// Returns the operations that replace the payload in both copies. The new payload is durable when they are done.
+    /// Returns the operations that replace the payload in both copies. The new payload is durable
+    /// when they are done.
     pub(super) fn update(&mut self, payload: &[u8]) -> Vec<DiskOp> {
         self.sequence += 1;
         let copy = self.encode(payload);
@@ -96,7 +102,8 @@ impl DualRecord {
         let (sequence, payload) = newest.clone();
         let record = DualRecord { file, kind, sequence };
 
-        // Sync the file first, because a valid copy may have been read from the page cache and not be durable.
+        // Sync the file first, because a valid copy may have been read from the page cache and not
+        // be durable.
         let mut repairs = vec![DiskOp::Sync { file }];
         // If the file was truncated, writing both copies in order restores its length.
         let is_truncated = (bytes.len() as u64) < DUAL_RECORD_BYTES;
@@ -131,13 +138,15 @@ impl DualRecord {
     }
 }
 
-/// Decodes one copy into its sequence number and payload. Returns `None` if it is corrupt or of another kind.
+/// Decodes one copy into its sequence number and payload. Returns `None` if it is corrupt or of
+/// another kind.
 pub(super) fn decode(kind: RecordKind, copy: &[u8]) -> Option<(u64, Bytes)> {
     let header = copy.first_chunk::<HEADER_BYTES>()?;
     let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("in header"));
     let u16_at = |at: usize| u16::from_le_bytes(*header[at..].first_chunk().expect("in header"));
     let len = usize::from(u16_at(10));
-    let is_header_valid = u32_at(4) == MAGIC && u16_at(8) == kind as u16 && len <= MAX_PAYLOAD_BYTES;
+    let is_header_valid =
+        u32_at(4) == MAGIC && u16_at(8) == kind as u16 && len <= MAX_PAYLOAD_BYTES;
     let covered = copy.get(4..HEADER_BYTES + len)?;
     if !is_header_valid || crc32fast::hash(covered) != u32_at(0) {
         return None;

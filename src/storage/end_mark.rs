@@ -1,40 +1,51 @@
-//! Records the last durable block of the log in a separate file, the *end mark*. Without it, recovery could not distinguish corruption at the end of the log from a write that a crash has torn.
+//! Records the last durable block of the log in a separate file, the *end mark*. Without it,
+//! recovery could not distinguish corruption at the end of the log from a write that a crash has
+//! torn.
 //!
 //! ```text
 //!  wal-08    | header | block 70 | block 71 | block 72 |
 //!  log-end   node, block 71 -----------------^    a log that ends before block 71 is corrupt
 //! ```
 //!
-//! The mark refers to a block only after that block is durable, so a crash never leaves the mark ahead of the log. A mark that is missing, unreadable, outdated, torn or from another node causes no error, and is simply written again. One copy is therefore enough, and it is safe to run an older release in between that ignores the file.
+//! The mark refers to a block only after that block is durable, so a crash never leaves the mark
+//! ahead of the log. A mark that is missing, unreadable, outdated, torn or from another node causes
+//! no error, and is simply written again. One copy is therefore enough, and it is safe to run an
+//! older release in between that ignores the file.
 //!
-//! The file's name sorts before those of the segments. A tool that copies a running server's files in name order thus copies the mark first, so the copied mark is never ahead of the copied log.
+//! The file's name sorts before those of the segments. A tool that copies a running server's files
+//! in name order thus copies the mark first, so the copied mark is never ahead of the copied log.
 //!
-//! The file holds one copy of a [record](super::dual_record). Its payload is the node id, the block's sequence number, its segment and its last index, each u64 little-endian. `replica/disk/end_mark_schedule.rs` decides when it is written.
+//! The file holds one copy of a [record](super::dual_record). Its payload is the node id, the
+//! block's sequence number, its segment and its last index, each u64 little-endian.
+//! `replica/disk/end_mark_schedule.rs` decides when it is written.
 
 use std::io::ErrorKind;
 
 use super::DurableStorage;
 use super::dual_record::{self, DualRecord, RecordKind};
-use super::op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName, UNREADABLE};
+use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, DiskReader, FileName, UNREADABLE};
 use super::recovery::RecoveryError;
 use super::wal::{LastBlock, SegmentId};
 use crate::types::{Index, NodeId};
 
 const FILE: FileName = FileName::LogEnd;
 
-/// Tracks how far the end mark, the on-disk record of the log's last durable block, lags behind the log.
+/// Tracks how far the end mark, the on-disk record of the log's last durable block, lags behind the
+/// log.
 #[derive(Debug)]
 pub(super) struct LogEndMark {
     /// The last durable block of the log, which the next write of the mark will record.
     wanted: LastBlock,
-    /// The block recorded by the most recently started write of the mark. `None` if the file has no valid mark.
+    /// The block recorded by the most recently started write of the mark. `None` if the file has no
+    /// valid mark.
     begun: Option<LastBlock>,
     /// The block recorded by the most recently completed write of the mark.
     written: Option<LastBlock>,
 }
 
 impl LogEndMark {
-    /// Creates the state for a log that ends with the block `last`. `stored` is the mark that is stored on disk, if any.
+    /// Creates the state for a log that ends with the block `last`. `stored` is the mark that is
+    /// stored on disk, if any.
     pub(super) fn new(last: LastBlock, stored: Option<LastBlock>) -> LogEndMark {
         LogEndMark { wanted: last, begun: stored, written: stored }
     }
@@ -59,7 +70,8 @@ impl DurableStorage {
         !self.end_mark.is_stale(self.end_mark.written)
     }
 
-    /// Returns whether the end mark on disk points into the newest segment that has a durable block. Until it does, recovery could not detect the loss of that segment's file.
+    /// Returns whether the end mark on disk points into the newest segment that has a durable
+    /// block. Until it does, recovery could not detect the loss of that segment's file.
     #[must_use]
     pub fn is_segment_marked(&self) -> bool {
         let LogEndMark { wanted, written, .. } = self.end_mark;
@@ -72,7 +84,8 @@ impl DurableStorage {
         self.end_mark.is_stale(self.end_mark.begun)
     }
 
-    /// Returns the operations that write the end mark. They may run concurrently with log writes. Call [`end_mark_written`](DurableStorage::end_mark_written) when they are done.
+    /// Returns the operations that write the end mark. They may run concurrently with log writes.
+    /// Call [`end_mark_written`](DurableStorage::end_mark_written) when they are done.
     #[must_use]
     pub fn write_end_mark(&mut self) -> Vec<DiskOp> {
         let block @ LastBlock { sequence, segment, index } = self.end_mark.wanted;
@@ -87,7 +100,8 @@ impl DurableStorage {
             }
         };
 
-        // If a later block is already being written, skip the flush: it would delay that block, which will get its own mark anyway.
+        // If a later block is already being written, skip the flush: it would delay that block,
+        // which will get its own mark anyway.
         let is_last = sequence >= self.wal.last_block().sequence;
         ops.push(if is_last { DiskOp::WriteDurable(write) } else { DiskOp::Write(write) });
         ops
@@ -98,7 +112,9 @@ impl DurableStorage {
         self.end_mark.written = self.end_mark.begun;
     }
 
-    /// Makes the next end mark point beyond the end of the log, at the entry `lost`, so that recovery reports corruption instead of silently accepting a shorter log. Nothing may be appended afterwards.
+    /// Makes the next end mark point beyond the end of the log, at the entry `lost`, so that
+    /// recovery reports corruption instead of silently accepting a shorter log. Nothing may be
+    /// appended afterwards.
     pub fn record_lost_entry(&mut self, lost: Index) {
         let sequence = self.wal.last_block().sequence + 1;
         let segment = self.wal.end().0;
@@ -106,10 +122,12 @@ impl DurableStorage {
     }
 }
 
-/// Reads the end mark of `node`, and checks that the log reaches it. Returns `None` if there is no valid mark or its file is not writable. The next write of the mark then creates the file again.
+/// Reads the end mark of `node`, and checks that the log reaches it. Returns `None` if there is no
+/// valid mark or its file is not writable. The next write of the mark then creates the file again.
 ///
 /// # Errors
-/// When the log, which ends with the block `last`, is shorter than the mark, or when the read fails with an error that may be transient.
+/// When the log, which ends with the block `last`, is shorter than the mark, or when the read fails
+/// with an error that may be transient.
 pub(super) fn check(
     disk: &impl DiskReader,
     node: NodeId,
@@ -131,7 +149,8 @@ pub(super) fn check(
 }
 
 fn decode(file: &[u8], node: NodeId) -> Option<LastBlock> {
-    // Treat a file shorter than one block as having no mark. Overwriting it would extend the file, which can fail on a full disk.
+    // Treat a file shorter than one block as having no mark. Overwriting it would extend the file,
+    // which can fail on a full disk.
     let (_, payload) = dual_record::decode(RecordKind::LogEnd, file.get(..BLOCK_BYTES)?)?;
     let numbers = <[[u8; 8]; 4]>::try_from(payload.as_chunks().0).ok()?;
     let [owner, sequence, segment, index] = numbers.map(u64::from_le_bytes);

@@ -1,7 +1,8 @@
 //! Encodes Raft's hard state, the term and the vote, for its file in the data directory.
 //!
 //! The payload is the term, then the candidate's node id or 0 for no vote, both u64 little-endian.
-//! It is stored as a [`dual_record`](super::dual_record), so a crash never reverts the term or the vote.
+//! It is stored as a [`dual_record`](super::dual_record), so a crash never reverts the term or the
+//! vote.
 
 use crate::types::{HardState, NodeId, Term};
 
@@ -22,7 +23,8 @@ pub(super) fn decode(payload: &[u8]) -> Option<HardState> {
     Some(HardState { term: Term(term), vote: (vote != 0).then_some(NodeId(vote)) })
 }
 
-/// Returns whether `next` may replace `last`. The term never decreases, and a vote never changes within a term.
+/// Returns whether `next` may replace `last`. The term never decreases, and a vote never changes
+/// within a term.
 pub(super) fn may_follow(last: HardState, next: HardState) -> bool {
     let keeps_vote = last.vote.is_none() || last.vote == next.vote;
     next.term > last.term || (next.term == last.term && keeps_vote)

@@ -1,14 +1,19 @@
-//! Encodes the identity of a server: its node id, which it keeps from its first start on, and its cluster id.
+//! Encodes the identity of a server: its node id, which it keeps from its first start on, and its
+//! cluster id.
 //!
-//! The payload is the node id, then the cluster id, both u64 little-endian. An id is never zero, so a cluster id of 0 means that the server has not joined a cluster yet.
+//! The payload is the node id, then the cluster id, both u64 little-endian. An id is never zero, so
+//! a cluster id of 0 means that the server has not joined a cluster yet.
 //!
-//! Until it joins, two more numbers may follow, which hold its Paxos promise for the bootstrap: the proposer's node id, and the ballot's round with the highest bit set. Release 0.3.0 stored a different kind of promise there, called a pledge, and reads a ballot as such a pledge.
+//! Until it joins, two more numbers may follow, which hold its Paxos promise for the bootstrap: the
+//! proposer's node id, and the ballot's round with the highest bit set. Release 0.3.0 stored a
+//! different kind of promise there, called a pledge, and reads a ballot as such a pledge.
 
 use super::dual_record::RecordKind;
 use super::op::FileName;
-use crate::types::{PaxosBallot, ClusterId, NodeId};
+use crate::types::{ClusterId, NodeId, PaxosBallot};
 
-/// Set in a stored ballot round, to distinguish it from the 32-bit checksum that release 0.3.0 stored in the same field.
+/// Set in a stored ballot round, to distinguish it from the 32-bit checksum that release 0.3.0
+/// stored in the same field.
 const BALLOT_BIT: u64 = 1 << 63;
 
 /// The bootstrap promise in the identity record of a server that has no cluster yet.
@@ -86,7 +91,9 @@ mod tests {
     fn a_ballot_is_distinguished_from_a_legacy_pledge() {
         let identity = ServerIdentity { node: NodeId(3), cluster: None };
         let pledge = StoredPromise::LegacyPledge([4, u32::MAX.into()]);
-        for promise in [None, Some(pledge), Some(StoredPromise::Ballot(PaxosBallot { round: 9, node: 4 }))] {
+        for promise in
+            [None, Some(pledge), Some(StoredPromise::Ballot(PaxosBallot { round: 9, node: 4 }))]
+        {
             let payload = identity.encode_with_promise(promise);
             assert_eq!(ServerIdentity::decode(&payload), Some(identity));
             assert_eq!(ServerIdentity::decode_promise(&payload), promise);

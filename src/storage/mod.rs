@@ -1,8 +1,8 @@
 //! Defines the durable state of a server: the log, term and vote, identity and snapshots.
 //!
 //! This module does no I/O. Every change of the data directory is a value, a [`DiskOp`], that a
-//! driver executes in order. Recovery reads through the [`DiskReader`] trait. So the same code runs on
-//! io_uring in production and on a disk that loses unsynced sectors in tests.
+//! driver executes in order. Recovery reads through the [`DiskReader`] trait. So the same code runs
+//! on io_uring in production and on a disk that loses unsynced sectors in tests.
 //!
 //! ```text
 //!  data directory
@@ -16,7 +16,8 @@
 //! ```
 //!
 //! # Order of operations
-//! The operations of a returned list run in order: each starts after the previous one has completed. Lists run in queues, and different queues may run at the same time:
+//! The operations of a returned list run in order: each starts after the previous one has
+//! completed. Lists run in queues, and different queues may run at the same time:
 //!
 //! - the **log**: lists from `create`, `repairs`, `join_cluster`, `append`, `truncate_before`,
 //!   `reset_after` and received snapshots, in the order in which they were returned;
@@ -24,10 +25,15 @@
 //!   that the log doesn't use yet;
 //! - the **end mark**: lists from `mark`.
 //!
-//! [`DurableStorage`] updates its state as soon as it returns an operation, without waiting for the result. This is safe because a failed operation ends the process, unless it is one that [can be retried on a full disk](DiskOp::can_wait_for_space).
+//! [`DurableStorage`] updates its state as soon as it returns an operation, without waiting for the
+//! result. This is safe because a failed operation ends the process, unless it is one that [can be
+//! retried on a full disk](DiskOp::can_wait_for_space).
 //!
 //! # Corruption
-//! Storage has no clock and no retries. A running server finds corruption with a [`ScrubPass`], and repairs it from the state in memory. Recovery has no such state: it reports a [`RecoveryError`], and the server gets its data back from its peers. Without peers, an operator can [`salvage()`] the data that is still intact.
+//! Storage has no clock and no retries. A running server finds corruption with a [`ScrubPass`], and
+//! repairs it from the state in memory. Recovery has no such state: it reports a [`RecoveryError`],
+//! and the server gets its data back from its peers. Without peers, an operator can [`salvage()`]
+//! the data that is still intact.
 
 mod acceptor;
 mod crash_disk;
@@ -48,11 +54,14 @@ mod wal;
 pub use crash_disk::{CrashDisk, ReplacedWrite, SECTOR_BYTES};
 pub use data_dir::{DiskUsage, DurableStorage};
 pub use identity::ServerIdentity;
-pub use op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName, SnapshotSource, UNREADABLE};
+pub use op::{BLOCK_BYTES, BlockWrite, DiskOp, DiskReader, FileName, SnapshotSource, UNREADABLE};
 pub use recovery::{
-    CorruptionKind, RecoveredState, RecoveryError, RecoveryReport, decode_extent, file_versions, verify,
+    CorruptionKind, RecoveredState, RecoveryError, RecoveryReport, decode_extent, file_versions,
+    verify,
 };
-pub use salvage::{SalvageFinding, ReadableMetadata, SalvagedState, read_identity, read_metadata, salvage};
+pub use salvage::{
+    ReadableMetadata, SalvageFinding, SalvagedState, read_identity, read_metadata, salvage,
+};
 pub use scrub::ScrubPass;
 pub use snapshot::{
     MAX_FRAME_BYTES, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,

@@ -1,4 +1,5 @@
-//! Defines the interface to the disk: the names of the data directory's files, the operations that change them, and a trait for reading them.
+//! Defines the interface to the disk: the names of the data directory's files, the operations that
+//! change them, and a trait for reading them.
 
 use std::fmt;
 use std::io;
@@ -8,7 +9,8 @@ use bytes::Bytes;
 use super::wal::SegmentId;
 use crate::types::Index;
 
-/// The unit of every write and of every file's length, in bytes. It satisfies the alignment that `O_DIRECT` requires.
+/// The unit of every write and of every file's length, in bytes. It satisfies the alignment that
+/// `O_DIRECT` requires.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// The kind of error with which a driver reports that the device cannot read stored bytes.
@@ -25,7 +27,8 @@ pub enum FileName {
     HardState,
     /// A segment of the log.
     Segment(SegmentId),
-    /// A preallocated or recycled file that can become the next log segment. Its contents are ignored.
+    /// A preallocated or recycled file that can become the next log segment. Its contents are
+    /// ignored.
     Spare(u64),
     /// A snapshot of the store after the entry at this index.
     Snapshot(Index),
@@ -88,7 +91,8 @@ pub enum DiskOp {
 }
 
 impl DiskOp {
-    /// Returns whether the operation may be retried after it failed because the disk was full. That is safe for these operations, because no durable state depends on their files yet.
+    /// Returns whether the operation may be retried after it failed because the disk was full. That
+    /// is safe for these operations, because no durable state depends on their files yet.
     #[must_use]
     pub fn can_wait_for_space(&self) -> bool {
         match self {
@@ -114,7 +118,8 @@ pub struct BlockWrite {
     pub parts: Vec<Bytes>,
     /// The size of the write including the zero padding, a multiple of [`BLOCK_BYTES`].
     pub padded_bytes: usize,
-    /// The number of leading bytes that are already durable in the file. They are rewritten unchanged to fill the first block, and must survive a crash during this write.
+    /// The number of leading bytes that are already durable in the file. They are rewritten
+    /// unchanged to fill the first block, and must survive a crash during this write.
     pub kept_bytes: usize,
 }
 
@@ -138,7 +143,8 @@ pub trait DiskReader {
     /// Returns an error if there is no such file or it cannot be read.
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>>;
 
-    /// Returns whether this process has permission to write `file`. The default suits a simulated disk without permissions.
+    /// Returns whether this process has permission to write `file`. The default suits a simulated
+    /// disk without permissions.
     fn is_writable(&self, _file: FileName) -> bool {
         true
     }
@@ -179,7 +185,8 @@ impl FileName {
             "founding.tmp" => FileName::BootstrapProposalTemp,
             other => FileName::parse_numbered(other)?,
         };
-        // Accept only the canonical spelling, so that each file has one name. For example, "wal-1" is not segment 1.
+        // Accept only the canonical spelling, so that each file has one name. For example, "wal-1"
+        // is not segment 1.
         (file.to_string() == name).then_some(file)
     }
 

@@ -1,8 +1,12 @@
 //! Recovers the state of a server from its data directory, or reports why it cannot.
 //!
-//! The first start creates the `identity` file last, by a rename, once all other files are durable. A directory without it therefore belongs to a server that never finished starting. The exception is a directory whose other files hold a term or any history: its identity was lost, which is an error. If the identity exists, the hard state and the log must exist too.
+//! The first start creates the `identity` file last, by a rename, once all other files are durable.
+//! A directory without it therefore belongs to a server that never finished starting. The exception
+//! is a directory whose other files hold a term or any history: its identity was lost, which is an
+//! error. If the identity exists, the hard state and the log must exist too.
 //!
-//! The log must continue from the newest snapshot. Let `s` be the index of that snapshot, `base` the index before the log's first entry, and `last` the index of its last entry:
+//! The log must continue from the newest snapshot. Let `s` be the index of that snapshot, `base`
+//! the index before the log's first entry, and `last` the index of its last entry:
 //!
 //! ```text
 //!  base > s                            entries between them are missing: an error
@@ -19,16 +23,17 @@ use std::io;
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::data_dir::{SnapshotFiles, DurableStorage};
+use super::data_dir::{DurableStorage, SnapshotFiles};
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind, RecordRead};
 use super::identity::ServerIdentity;
-use super::op::{BLOCK_BYTES, DiskReader, DiskOp, FileName, UNREADABLE};
+use super::op::{BLOCK_BYTES, DiskOp, DiskReader, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError, read_snapshot};
 use super::wal::{self, LogExtent, ReplayedLog, SEGMENT_BYTES, SegmentId};
 use super::{acceptor, end_mark, hard_state};
-use crate::types::{Entry, StoreFormat, HardState, Index, SnapshotMeta, StoredLogSummary, Term};
+use crate::types::{Entry, HardState, Index, SnapshotMeta, StoreFormat, StoredLogSummary, Term};
 
-/// The state that recovery has read from a data directory. `E` is either the log entries themselves or a summary of them.
+/// The state that recovery has read from a data directory. `E` is either the log entries themselves
+/// or a summary of them.
 #[derive(Debug)]
 pub struct RecoveredState<E = Vec<Entry>> {
     /// The storage, ready for appends once `repairs` are done.
@@ -41,14 +46,16 @@ pub struct RecoveredState<E = Vec<Entry>> {
     pub snapshot: Option<SnapshotMeta>,
     /// The consecutive entries after the snapshot, from its index + 1 on.
     pub entries: E,
-    /// The operations that must run before any other log operation. The server must send no message until they are done, because the data that recovery has read may not be durable yet.
+    /// The operations that must run before any other log operation. The server must send no message
+    /// until they are done, because the data that recovery has read may not be durable yet.
     pub repairs: Vec<DiskOp>,
     /// Irregularities that recovery has handled, for the caller to log.
     pub report: RecoveryReport,
 }
 
 impl RecoveredState<StoredLogSummary> {
-    /// Returns the index and term of the last log entry, or those of the snapshot if no entry follows it.
+    /// Returns the index and term of the last log entry, or those of the snapshot if no entry
+    /// follows it.
     #[must_use]
     pub fn last(&self) -> Option<(Index, Term)> {
         self.entries.last().or(self.snapshot.as_ref().map(|meta| (meta.index, meta.term)))
@@ -78,7 +85,10 @@ impl RecoveredState<StoredLogSummary> {
 ///
 /// # Errors
 /// When the read has failed, or the first block is corrupt.
-pub fn decode_extent(extent: &LogExtent, read: io::Result<Bytes>) -> Result<Vec<Entry>, RecoveryError> {
+pub fn decode_extent(
+    extent: &LogExtent,
+    read: io::Result<Bytes>,
+) -> Result<Vec<Entry>, RecoveryError> {
     let file = extent.file();
     let offset = extent.offset();
     let entries = extent.entries(&read.map_err(|source| RecoveryError::Read { file, source })?);
@@ -91,13 +101,15 @@ pub fn decode_extent(extent: &LogExtent, read: io::Result<Bytes>) -> Result<Vec<
 /// Irregularities that recovery has found and handled without an error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// The file and offset of a block that a crash left partly written. Its entries had not been acknowledged, so they are dropped.
+    /// The file and offset of a block that a crash left partly written. Its entries had not been
+    /// acknowledged, so they are dropped.
     pub torn_block: Option<(FileName, u64)>,
     /// The number of entries discarded because the log conflicts with the snapshot.
     pub discarded_entries: usize,
     /// Whether the two copies of term and vote differed, as after a crash between their writes.
     pub hard_state_repaired: bool,
-    /// The layout version of the newest segment. If it is outdated, the repairs continue the log in a new segment.
+    /// The layout version of the newest segment. If it is outdated, the repairs continue the log in
+    /// a new segment.
     pub wal_version: u32,
 }
 
@@ -125,7 +137,8 @@ pub enum RecoveryError {
         /// The kind of corruption.
         corruption: CorruptionKind,
     },
-    /// The log ends before the block that the end mark records as durable, so acknowledged entries may be lost.
+    /// The log ends before the block that the end mark records as durable, so acknowledged entries
+    /// may be lost.
     #[error(
         "the end of {file} is damaged or missing: the log ends at entry {last}, but it had entry \
          {marked}. {ADVICE}. {ACCEPT_SHORTER}"
@@ -202,7 +215,9 @@ const ACCEPT_SHORTER: &str = "If the cluster has no other member, you may also g
     larger cluster";
 
 impl RecoveryError {
-    /// Returns whether the error means that this server's own data is corrupt or lost. That is not the case for a file from a later release or another server, or one that the process lacks permission to read.
+    /// Returns whether the error means that this server's own data is corrupt or lost. That is not
+    /// the case for a file from a later release or another server, or one that the process lacks
+    /// permission to read.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
         match self {
@@ -219,7 +234,8 @@ impl RecoveryError {
         }
     }
 
-    /// Converts a snapshot error. An unknown version is reported as such rather than as corruption, because a later release may have written the file.
+    /// Converts a snapshot error. An unknown version is reported as such rather than as corruption,
+    /// because a later release may have written the file.
     pub(super) fn from_snapshot_error(file: FileName, source: SnapshotError) -> RecoveryError {
         match source {
             SnapshotError::Version(version) => RecoveryError::Version { file, version },
@@ -227,7 +243,8 @@ impl RecoveryError {
         }
     }
 
-    /// Returns the error message without the advice for operators, which does not apply when the data is being healed or salvaged.
+    /// Returns the error message without the advice for operators, which does not apply when the
+    /// data is being healed or salvaged.
     #[must_use]
     pub fn without_advice(&self) -> String {
         let mut text = self.to_string();
@@ -271,10 +288,12 @@ pub enum CorruptionKind {
     Gap,
 }
 
-/// Verifies all files that a start needs, including the whole snapshot, and changes nothing. Returns `None` if no server has ever started in the directory.
+/// Verifies all files that a start needs, including the whole snapshot, and changes nothing.
+/// Returns `None` if no server has ever started in the directory.
 ///
 /// # Errors
-/// When the log, the newest snapshot, the identity or the hard state is missing, corrupt or unreadable.
+/// When the log, the newest snapshot, the identity or the hard state is missing, corrupt or
+/// unreadable.
 pub fn verify(disk: &impl DiskReader) -> Result<Option<RecoveryReport>, RecoveryError> {
     let Some(recovered) = recover(disk, SEGMENT_BYTES)? else { return Ok(None) };
     if let Some(meta) = recovered.snapshot {
@@ -326,7 +345,9 @@ pub(super) fn recover(
 
     let (mut wal, mut entries) = reconcile(replay, snapshot.as_ref(), &mut repairs, &mut report)?;
     if identity.cluster.is_none() && entries.count() > 0 {
-        // The server crashed after it stored a cluster's first entry but before it stored the cluster's id. Discard that entry, or it could reappear after the server has joined another cluster.
+        // The server crashed after it stored a cluster's first entry but before it stored the
+        // cluster's id. Discard that entry, or it could reappear after the server has joined
+        // another cluster.
         wal.restart(Index(0), &mut repairs);
         entries = StoredLogSummary::default();
     }
@@ -365,25 +386,31 @@ pub(super) fn list(disk: &impl DiskReader) -> Result<Vec<FileName>, RecoveryErro
     Ok(files)
 }
 
-/// Returns whether `file` proves that a server has run in this directory, because it is only written after the identity exists.
+/// Returns whether `file` proves that a server has run in this directory, because it is only
+/// written after the identity exists.
 fn holds_history(disk: &impl DiskReader, file: FileName) -> Result<bool, RecoveryError> {
     match file {
-        // The first segment is created before the identity, so it only counts if it has data after its header.
+        // The first segment is created before the identity, so it only counts if it has data after
+        // its header.
         FileName::Segment(SegmentId(1)) => {
             let blocks = disk.read_at(file, BLOCK_BYTES as u64, wal::SEGMENT_BYTES as usize);
             let blocks = blocks.map_err(|source| RecoveryError::Read { file, source })?;
             Ok(blocks.iter().any(|byte| *byte != 0))
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
-        // These prove nothing, because earlier releases leave them behind when they quarantine the other files.
-        FileName::LogEnd | FileName::BootstrapProposal | FileName::BootstrapProposalTemp => Ok(false),
+        // These prove nothing, because earlier releases leave them behind when they quarantine the
+        // other files.
+        FileName::LogEnd | FileName::BootstrapProposal | FileName::BootstrapProposalTemp => {
+            Ok(false)
+        }
         FileName::Identity | FileName::IdentityTemp | FileName::HardState | FileName::Spare(_) => {
             Ok(false)
         }
     }
 }
 
-/// Returns whether a term or vote was ever stored, which a server does before it acknowledges anything. An unreadable record counts as false, since its first write may not have finished.
+/// Returns whether a term or vote was ever stored, which a server does before it acknowledges
+/// anything. An unreadable record counts as false, since its first write may not have finished.
 fn has_seen_a_term(disk: &impl DiskReader) -> bool {
     read_dual_record(disk, FileName::HardState, RecordKind::HardState, hard_state::decode)
         .is_ok_and(|(hard_state, _)| hard_state != HardState::default())
@@ -401,13 +428,15 @@ pub(super) fn read_dual_record<T>(
         io::ErrorKind::NotFound => RecoveryError::Missing { file },
         _ => RecoveryError::Read { file, source },
     })?;
-    let corrupt = || RecoveryError::Corrupt { file, offset: 0, corruption: CorruptionKind::BothCopies };
+    let corrupt =
+        || RecoveryError::Corrupt { file, offset: 0, corruption: CorruptionKind::BothCopies };
     let read = DualRecord::read(file, kind, &bytes).ok_or_else(corrupt)?;
     let value = decode(&read.payload).ok_or_else(corrupt)?;
     Ok((value, read))
 }
 
-/// Reads the header of the snapshot at `index`, and checks it against the file name and the server's cluster.
+/// Reads the header of the snapshot at `index`, and checks it against the file name and the
+/// server's cluster.
 fn read_meta(
     disk: &impl DiskReader,
     index: Index,
@@ -417,13 +446,17 @@ fn read_meta(
     let bytes = disk
         .read_at(file, 0, MAX_HEADER_BYTES)
         .map_err(|source| RecoveryError::Read { file, source })?;
-    let (cluster, meta) =
-        snapshot::read_header(&bytes).map_err(|source| RecoveryError::from_snapshot_error(file, source))?;
+    let (cluster, meta) = snapshot::read_header(&bytes)
+        .map_err(|source| RecoveryError::from_snapshot_error(file, source))?;
     if identity.cluster.is_some_and(|own_cluster| own_cluster != cluster) {
         return Err(RecoveryError::Foreign { file });
     }
     if meta.index != index {
-        return Err(RecoveryError::Corrupt { file, offset: 0, corruption: CorruptionKind::Misnamed });
+        return Err(RecoveryError::Corrupt {
+            file,
+            offset: 0,
+            corruption: CorruptionKind::Misnamed,
+        });
     }
     Ok(meta)
 }
@@ -431,7 +464,9 @@ fn read_meta(
 /// Removes temporary files that a crash left behind, and snapshots that are not needed any more.
 fn remove_leftovers(files: &[FileName], snapshots: &SnapshotFiles) -> Vec<DiskOp> {
     let outdated = |file: &FileName| match file {
-        FileName::IdentityTemp | FileName::BootstrapProposalTemp | FileName::SnapshotTemp(..) => true,
+        FileName::IdentityTemp | FileName::BootstrapProposalTemp | FileName::SnapshotTemp(..) => {
+            true
+        }
         FileName::Snapshot(index) => !snapshots.contains(*index),
         FileName::Identity
         | FileName::HardState
@@ -443,7 +478,8 @@ fn remove_leftovers(files: &[FileName], snapshots: &SnapshotFiles) -> Vec<DiskOp
     files.iter().copied().filter(outdated).map(|file| DiskOp::Remove { file }).collect()
 }
 
-/// Checks the log against the snapshot, and returns the entries after the snapshot. Restarts the log if it ends before the snapshot or conflicts with it.
+/// Checks the log against the snapshot, and returns the entries after the snapshot. Restarts the
+/// log if it ends before the snapshot or conflicts with it.
 fn reconcile(
     replay: ReplayedLog,
     snapshot: Option<&SnapshotMeta>,
@@ -459,7 +495,8 @@ fn reconcile(
         return Err(RecoveryError::GapAfterSnapshot { base, snapshot: snapshot_index });
     }
 
-    // The log agrees with the snapshot if it starts right after it, or has an entry with the same index and term.
+    // The log agrees with the snapshot if it starts right after it, or has an entry with the same
+    // index and term.
     let agrees =
         base == snapshot_index || entries.term(snapshot_index) == snapshot.map(|meta| meta.term);
     entries.drop_before(snapshot_index.next());

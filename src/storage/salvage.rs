@@ -6,7 +6,8 @@
 //!  all          <-------------------------------->            <-------------->
 //! ```
 //!
-//! Salvage never writes to the directory. Its result is only used to make a backup, never as a member's state, because a server that has lost acknowledged entries must not vote.
+//! Salvage never writes to the directory. Its result is only used to make a backup, never as a
+//! member's state, because a server that has lost acknowledged entries must not vote.
 
 use std::cell::OnceCell;
 use std::io;
@@ -54,12 +55,14 @@ pub enum SalvageFinding {
     /// Intact data follows the corruption, but was left out to keep the result consistent.
     #[error("left out: intact data behind the damage; --salvage=all includes it")]
     LeftOut,
-    /// Some leases of intact keys are lost and were replaced. The fields are their number, and the replacements' time to live in seconds.
+    /// Some leases of intact keys are lost and were replaced. The fields are their number, and the
+    /// replacements' time to live in seconds.
     #[error(
         "missing: the time to live of {0} leases; their keys are saved, and expire after {1} s without a renewal"
     )]
     MissingLeases(usize, u64),
-    /// The change of users or roles at this index is intact but cannot be applied. The string is the reason.
+    /// The change of users or roles at this index is intact but cannot be applied. The string is
+    /// the reason.
     #[error("missing: a change of users or roles in log entry {0}, which may need lost data: {1}")]
     AuthChange(Index, String),
     /// An intact entry enables access control, but the user root or its role is lost.
@@ -67,7 +70,8 @@ pub enum SalvageFinding {
         "missing: the user root; access control is off in this file, so turn it on before clients connect"
     )]
     MissingRootUser,
-    /// The index of the last entry that was found. It is always reported, because the loss of later entries may be undetectable.
+    /// The index of the last entry that was found. It is always reported, because the loss of later
+    /// entries may be undetectable.
     #[error("the last log entry found is {0}; later ones, if there were any, are missing")]
     LogEnd(Index),
 }
@@ -77,7 +81,8 @@ pub enum SalvageFinding {
 pub struct ReadableMetadata {
     /// The server's node id, if it is readable.
     pub node: Option<NodeId>,
-    /// The server's cluster: `None` if it is unreadable, and `Some(None)` if the server never joined one.
+    /// The server's cluster: `None` if it is unreadable, and `Some(None)` if the server never
+    /// joined one.
     pub cluster: Option<Option<ClusterId>>,
     /// The latest configuration that can be read.
     pub configuration: Configuration,
@@ -85,17 +90,21 @@ pub struct ReadableMetadata {
     pub spare_bytes: u64,
 }
 
-/// Reads from a corrupt directory the ids and the configuration that a server needs to find its cluster again.
+/// Reads from a corrupt directory the ids and the configuration that a server needs to find its
+/// cluster again.
 ///
 /// # Errors
-/// When the directory cannot be listed, a read fails for a reason other than corruption, or a later release wrote any of its files.
+/// When the directory cannot be listed, a read fails for a reason other than corruption, or a later
+/// release wrote any of its files.
 pub fn read_metadata(disk: &impl DiskReader) -> Result<ReadableMetadata, RecoveryError> {
     let disk = ErrorRecordingDisk { disk, failure: OnceCell::new() };
     let metadata = read_intact_metadata(&disk);
     disk.failure.into_inner().map_or(metadata, Err)
 }
 
-/// Wraps a disk, and records the first read error that does not indicate corruption. The salvage code skips every failed read, so without this a transient error would make intact data look lost.
+/// Wraps a disk, and records the first read error that does not indicate corruption. The salvage
+/// code skips every failed read, so without this a transient error would make intact data look
+/// lost.
 struct ErrorRecordingDisk<'a, D> {
     disk: &'a D,
     failure: OnceCell<RecoveryError>,
@@ -160,25 +169,37 @@ fn read_intact_metadata(disk: &impl DiskReader) -> Result<ReadableMetadata, Reco
 /// # Errors
 /// When the read fails for a reason other than corruption.
 pub fn read_identity(disk: &impl DiskReader) -> io::Result<Option<ServerIdentity>> {
-    match recovery::read_dual_record(disk, ServerIdentity::FILE, ServerIdentity::KIND, ServerIdentity::decode) {
+    match recovery::read_dual_record(
+        disk,
+        ServerIdentity::FILE,
+        ServerIdentity::KIND,
+        ServerIdentity::decode,
+    ) {
         Err(RecoveryError::Read { source, .. }) if source.kind() != UNREADABLE => Err(source),
         read => Ok(read.ok().map(|(identity, _)| identity)),
     }
 }
 
-/// Finds the last consistent state before any corruption. With `skips_corruption`, also includes the intact data after the corruption.
+/// Finds the last consistent state before any corruption. With `skips_corruption`, also includes
+/// the intact data after the corruption.
 ///
 /// # Errors
 /// When the directory cannot be listed, or a later release wrote it.
-pub fn salvage(disk: &impl DiskReader, skips_corruption: bool) -> Result<SalvagedState, RecoveryError> {
+pub fn salvage(
+    disk: &impl DiskReader,
+    skips_corruption: bool,
+) -> Result<SalvagedState, RecoveryError> {
     let files = recovery::list(disk)?;
     let identity = read_identity(disk).ok().flatten();
-    let mut salvaged = SalvagedState { cluster: identity.and_then(|ids| ids.cluster), ..SalvagedState::default() };
+    let mut salvaged =
+        SalvagedState { cluster: identity.and_then(|ids| ids.cluster), ..SalvagedState::default() };
 
     // Run a normal recovery only to report what is wrong.
     match recovery::recover(disk, SEGMENT_BYTES) {
         Ok(recovered) => {
-            if let Some((file, offset)) = recovered.and_then(|recovered| recovered.report.torn_block) {
+            if let Some((file, offset)) =
+                recovered.and_then(|recovered| recovered.report.torn_block)
+            {
                 let text = format!("{file} ends with a torn or damaged block at byte {offset}");
                 salvaged.findings.push(SalvageFinding::Corruption(text));
             }
@@ -202,11 +223,11 @@ pub fn salvage(disk: &impl DiskReader, skips_corruption: bool) -> Result<Salvage
     if skips_corruption {
         if let Some((meta, missing)) = partial {
             let file = FileName::Snapshot(meta.index);
-            salvaged
-                .findings
-                .push(missing.map_or(SalvageFinding::UnknownMissingVersions(file), |count| {
+            salvaged.findings.push(
+                missing.map_or(SalvageFinding::UnknownMissingVersions(file), |count| {
                     SalvageFinding::MissingVersions(file, count)
-                }));
+                }),
+            );
             salvaged.snapshot = meta;
             salvaged.missing_versions = missing;
             salvaged.entries.clear();
@@ -215,11 +236,18 @@ pub fn salvage(disk: &impl DiskReader, skips_corruption: bool) -> Result<Salvage
     }
 
     // Report the entries that are known to have existed but are not saved.
-    let highest_index = runs.iter().map(IntactRun::last).chain(corrupt_snapshots.iter().copied()).max().unwrap_or_default();
+    let highest_index = runs
+        .iter()
+        .map(IntactRun::last)
+        .chain(corrupt_snapshots.iter().copied())
+        .max()
+        .unwrap_or_default();
     let last = salvaged.last();
     if highest_index > last {
         salvaged.findings.push(SalvageFinding::MissingEntries(last.next(), highest_index));
-        salvaged.findings.extend((has_more && !skips_corruption).then_some(SalvageFinding::LeftOut));
+        salvaged
+            .findings
+            .extend((has_more && !skips_corruption).then_some(SalvageFinding::LeftOut));
     }
     salvaged.findings.push(SalvageFinding::LogEnd(highest_index.max(last)));
     Ok(salvaged)
@@ -232,7 +260,8 @@ impl SalvagedState {
         self.entries.last().map_or(self.snapshot.index, Entry::index)
     }
 
-    /// Chooses the newest intact snapshot. Returns the indexes of the newer, corrupt snapshots, newest first.
+    /// Chooses the newest intact snapshot. Returns the indexes of the newer, corrupt snapshots,
+    /// newest first.
     fn choose_snapshot(
         &mut self,
         disk: &impl DiskReader,
@@ -243,7 +272,8 @@ impl SalvagedState {
             let FileName::Snapshot(index) = file else { continue };
             match read_snapshot(disk, file, drop) {
                 Ok(summary)
-                    if summary.meta.index == index && self.cluster.is_none_or(|c| c == summary.cluster) =>
+                    if summary.meta.index == index
+                        && self.cluster.is_none_or(|c| c == summary.cluster) =>
                 {
                     self.snapshot = summary.meta;
                     self.missing_versions = Some(0);
@@ -259,7 +289,8 @@ impl SalvagedState {
         Ok(corrupt_snapshots)
     }
 
-    /// Adds an entry, unless its index is already saved or its term is lower than the last saved one, which means that a later leader has replaced it.
+    /// Adds an entry, unless its index is already saved or its term is lower than the last saved
+    /// one, which means that a later leader has replaced it.
     fn push(&mut self, entry: &Entry) {
         let next = self.last().next();
         let term = self.entries.last().map_or(self.snapshot.term, Entry::term);
@@ -272,7 +303,8 @@ impl SalvagedState {
         self.entries.push(entry.clone());
     }
 
-    /// Adds `error` to the findings. A file from a later release is not corruption, so that error is returned instead.
+    /// Adds `error` to the findings. A file from a later release is not corruption, so that error
+    /// is returned instead.
     fn record_error(&mut self, error: RecoveryError) -> Result<(), RecoveryError> {
         if matches!(error, RecoveryError::Version { .. }) {
             return Err(error);
@@ -283,14 +315,16 @@ impl SalvagedState {
     }
 }
 
-/// Returns the entries of `run` that follow `snapshot`, or `None` if the run does not connect to the snapshot or conflicts with it.
+/// Returns the entries of `run` that follow `snapshot`, or `None` if the run does not connect to
+/// the snapshot or conflicts with it.
 fn entries_after_snapshot<'a>(run: &'a IntactRun, snapshot: &SnapshotMeta) -> Option<&'a [Entry]> {
     let covered = snapshot.index.0.checked_sub(run.base?.0)?;
     let (before, after) = run.entries.split_at_checked(covered as usize)?;
     before.last().is_none_or(|entry| entry.term() == snapshot.term).then_some(after)
 }
 
-/// Returns the header of a corrupt snapshot if the header is intact, and the number of lost key versions if it is known.
+/// Returns the header of a corrupt snapshot if the header is intact, and the number of lost key
+/// versions if it is known.
 fn partial_snapshot(disk: &impl DiskReader, index: Index) -> Option<(SnapshotMeta, Option<u64>)> {
     let file = FileName::Snapshot(index);
     let mut header = None;

@@ -1,4 +1,5 @@
-//! Verifies, while the server runs, the files that a restart would read, and repairs corruption from the state in memory.
+//! Verifies, while the server runs, the files that a restart would read, and repairs corruption
+//! from the state in memory.
 //!
 //! | corrupt | repair |
 //! |---|---|
@@ -6,7 +7,8 @@
 //! | the newest snapshot | take a new snapshot, even at the same index |
 //! | a segment | take a new snapshot, then remove the segment (`wal/scrub.rs`) |
 //!
-//! A pass covers the data that was durable when it began. It skips files that have been replaced since.
+//! A pass covers the data that was durable when it began. It skips files that have been replaced
+//! since.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -16,7 +18,7 @@ use bytes::Bytes;
 use super::dual_record::DualRecord;
 use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName, UNREADABLE};
 use super::wal::{SegmentId, SegmentScan, WriteAheadLog};
-use super::{SnapshotDecoder, DurableStorage};
+use super::{DurableStorage, SnapshotDecoder};
 use crate::types::Index;
 
 /// The files of the two-copy records, in the order of [`DurableStorage::records`].
@@ -30,7 +32,8 @@ pub struct ScrubPass {
 
 #[derive(Debug)]
 enum ScrubTarget {
-    /// One copy of the record in `RECORDS[record]`. It is skipped if the record was updated since `sequence`.
+    /// One copy of the record in `RECORDS[record]`. It is skipped if the record was updated since
+    /// `sequence`.
     RecordCopy {
         record: usize,
         offset: u64,
@@ -44,7 +47,8 @@ enum ScrubTarget {
     Segment(SegmentScan),
 }
 
-/// The state that [`DurableStorage`] keeps between scrub passes: what is durable and may be verified, and which record copies need repair.
+/// The state that [`DurableStorage`] keeps between scrub passes: what is durable and may be
+/// verified, and which record copies need repair.
 #[derive(Debug)]
 pub(super) struct ScrubState {
     /// The number of durable updates of each record.
@@ -68,21 +72,35 @@ impl ScrubPass {
     pub fn new(storage: &DurableStorage) -> ScrubPass {
         let ScrubState { sequences, log_end, .. } = storage.scrub_state;
         let copies = sequences.into_iter().enumerate().flat_map(|(record, sequence)| {
-            [0, BLOCK_BYTES as u64].map(|offset| ScrubTarget::RecordCopy { record, offset, sequence })
+            [0, BLOCK_BYTES as u64].map(|offset| ScrubTarget::RecordCopy {
+                record,
+                offset,
+                sequence,
+            })
         });
         let snapshot = storage.snapshots.newest();
-        let snapshot =
-            snapshot.map(|index| ScrubTarget::Snapshot { index, offset: 0, decoder: Box::default() });
+        let snapshot = snapshot.map(|index| ScrubTarget::Snapshot {
+            index,
+            offset: 0,
+            decoder: Box::default(),
+        });
         let segments = storage.wal.scans(log_end).map(ScrubTarget::Segment);
         ScrubPass { targets: copies.chain(snapshot).chain(segments).collect() }
     }
 
-    /// Returns the file, offset and size of the next read, or `None` at the end of the pass. `chunk_bytes` must be at least 8 KiB. A read is larger than that only if a single log block is.
+    /// Returns the file, offset and size of the next read, or `None` at the end of the pass.
+    /// `chunk_bytes` must be at least 8 KiB. A read is larger than that only if a single log block
+    /// is.
     #[must_use]
     pub fn next_read(&self, chunk_bytes: usize) -> Option<(FileName, u64, usize)> {
-        debug_assert!(chunk_bytes >= 2 * BLOCK_BYTES, "a chunk holds a segment's header and a block's");
+        debug_assert!(
+            chunk_bytes >= 2 * BLOCK_BYTES,
+            "a chunk holds a segment's header and a block's"
+        );
         Some(match self.targets.front()? {
-            ScrubTarget::RecordCopy { record, offset, .. } => (RECORD_FILES[*record], *offset, BLOCK_BYTES),
+            ScrubTarget::RecordCopy { record, offset, .. } => {
+                (RECORD_FILES[*record], *offset, BLOCK_BYTES)
+            }
             ScrubTarget::Snapshot { index, offset, .. } => {
                 (FileName::Snapshot(*index), *offset, chunk_bytes)
             }
@@ -93,8 +111,13 @@ impl ScrubPass {
         })
     }
 
-    /// Verifies the result of the read that [`next_read`](ScrubPass::next_read) has requested. If it shows corruption, records that in `storage` and returns the corrupt file.
-    pub fn verify(&mut self, read: io::Result<Bytes>, storage: &mut DurableStorage) -> Option<FileName> {
+    /// Verifies the result of the read that [`next_read`](ScrubPass::next_read) has requested. If
+    /// it shows corruption, records that in `storage` and returns the corrupt file.
+    pub fn verify(
+        &mut self,
+        read: io::Result<Bytes>,
+        storage: &mut DurableStorage,
+    ) -> Option<FileName> {
         let mut target = self.targets.pop_front().filter(|target| target.is_in_use(storage))?;
         let is_last = match read {
             Ok(chunk) => target.verify(&chunk, storage),
@@ -112,7 +135,8 @@ impl ScrubPass {
 }
 
 impl ScrubTarget {
-    /// Returns whether the data is still current, rather than overwritten or removed since the pass began.
+    /// Returns whether the data is still current, rather than overwritten or removed since the pass
+    /// began.
     fn is_in_use(&self, storage: &DurableStorage) -> bool {
         match self {
             ScrubTarget::RecordCopy { record, sequence, .. } => {
@@ -123,7 +147,8 @@ impl ScrubTarget {
         }
     }
 
-    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more follow, and `None` if it is corrupt.
+    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more
+    /// follow, and `None` if it is corrupt.
     fn verify(&mut self, chunk: &Bytes, storage: &DurableStorage) -> Option<bool> {
         match self {
             ScrubTarget::RecordCopy { record, .. } => {
@@ -158,7 +183,8 @@ impl ScrubTarget {
 }
 
 impl DurableStorage {
-    /// Records that all log operations returned so far are done. From then on, a [`ScrubPass`] may verify what they wrote, and the [end mark](DurableStorage::write_end_mark) may point to it.
+    /// Records that all log operations returned so far are done. From then on, a [`ScrubPass`] may
+    /// verify what they wrote, and the [end mark](DurableStorage::write_end_mark) may point to it.
     pub fn log_written(&mut self) {
         self.scrub_state.sequences = self.records().map(|record| record.sequence());
         self.scrub_state.log_end = self.wal.end();
@@ -168,17 +194,22 @@ impl DurableStorage {
     /// Returns whether corruption has been found that is not repaired yet.
     #[must_use]
     pub fn is_corrupt(&self) -> bool {
-        self.snapshots.is_newest_corrupt || self.wal.is_corrupt() || !self.scrub_state.corrupt_copies.is_empty()
+        self.snapshots.is_newest_corrupt
+            || self.wal.is_corrupt()
+            || !self.scrub_state.corrupt_copies.is_empty()
     }
 
-    /// Returns whether a repair is waiting for a snapshot, and a snapshot at the index `applied` would be recent enough.
+    /// Returns whether a repair is waiting for a snapshot, and a snapshot at the index `applied`
+    /// would be recent enough.
     #[must_use]
     pub fn needs_snapshot(&self, applied: Index) -> bool {
         let is_missing = |needed| self.snapshot_index() < needed && needed <= applied;
-        self.snapshots.is_newest_corrupt || self.wal.last_index_to_snapshot().is_some_and(is_missing)
+        self.snapshots.is_newest_corrupt
+            || self.wal.last_index_to_snapshot().is_some_and(is_missing)
     }
 
-    /// Returns the log operations for the next step of repairing corruption. Call it repeatedly while the storage [is corrupt](DurableStorage::is_corrupt).
+    /// Returns the log operations for the next step of repairing corruption. Call it repeatedly
+    /// while the storage [is corrupt](DurableStorage::is_corrupt).
     #[must_use]
     pub fn repair(&mut self) -> Vec<DiskOp> {
         // Rewrite only the corrupt copy of a record, so that a crash cannot tear the intact one.

@@ -1,23 +1,31 @@
-//! Detects corruption in the store's memory, and hashes the store for comparison with other members.
+//! Detects corruption in the store's memory, and hashes the store for comparison with other
+//! members.
 //!
-//! Each version gets a checksum when it is created. The checksum is verified wherever corrupt bytes could spread under a new, valid checksum: in snapshots, in backups, and when apply copies a value or compares it with one of similar length. A much longer value is not verified, because it is unequal regardless of its bytes.
+//! Each version gets a checksum when it is created. The checksum is verified wherever corrupt bytes
+//! could spread under a new, valid checksum: in snapshots, in backups, and when apply copies a
+//! value or compares it with one of similar length. A much longer value is not verified, because it
+//! is unequal regardless of its bytes.
 //!
-//! Client reads verify nothing. Leases, users and quotas have no checksum, and are covered only by the hash.
+//! Client reads verify nothing. Leases, users and quotas have no checksum, and are covered only by
+//! the hash.
 //!
-//! A member that finds a wrong checksum writes no more snapshots or backups, so the corruption does not reach its files.
+//! A member that finds a wrong checksum writes no more snapshots or backups, so the corruption does
+//! not reach its files.
 
 use super::work_meter::COMPARED_BYTES_PER_UNIT;
-use super::{ViewPage, StateHash, Store, Version};
+use super::{StateHash, Store, Version, ViewPage};
 use crate::types::{Lease, SnapshotSection, checksum_of};
 
 impl Store {
-    /// Returns whether a checksum mismatch was found. The corruption may have changed the outcome of a command, so the flag is only reset when a snapshot replaces the whole store.
+    /// Returns whether a checksum mismatch was found. The corruption may have changed the outcome
+    /// of a command, so the flag is only reset when a snapshot replaces the whole store.
     #[must_use]
     pub fn is_corrupt(&self) -> bool {
         self.is_corrupt.get()
     }
 
-    /// Verifies the checksums of the versions in `page`. Returns false if the store is [corrupt](Store::is_corrupt).
+    /// Verifies the checksums of the versions in `page`. Returns false if the store is
+    /// [corrupt](Store::is_corrupt).
     #[must_use]
     pub fn verify(&self, page: &ViewPage) -> bool {
         if !page.versions.iter().all(Version::is_intact) {
@@ -26,7 +34,8 @@ impl Store {
         !self.is_corrupt()
     }
 
-    /// Verifies the checksum of a version whose value affects the outcome of a command, and marks the store as corrupt on a mismatch.
+    /// Verifies the checksum of a version whose value affects the outcome of a command, and marks
+    /// the store as corrupt on a mismatch.
     pub(super) fn verify_version(&self, version: &Version) {
         self.work.charge(version.payload_bytes() / COMPARED_BYTES_PER_UNIT);
         if !version.is_intact() {
@@ -34,7 +43,8 @@ impl Store {
         }
     }
 
-    /// Flips a bit in the value of `key`, to simulate faulty memory in tests and in the simulator. Returns false if the key is missing, its value is empty, or a command is paused.
+    /// Flips a bit in the value of `key`, to simulate faulty memory in tests and in the simulator.
+    /// Returns false if the key is missing, its value is empty, or a command is paused.
     pub fn flip_bit(&mut self, key: &[u8]) -> bool {
         let old = self.get(key).filter(|old| !old.value().is_empty() && !self.is_paused());
         let Some(old) = old.cloned() else { return false };
@@ -44,10 +54,12 @@ impl Store {
 }
 
 impl ViewPage {
-    /// Returns the hash of the page's contents. The sum over all pages of a [view](Store::open_state) is the same on all members, regardless of where their pages end.
+    /// Returns the hash of the page's contents. The sum over all pages of a
+    /// [view](Store::open_state) is the same on all members, regardless of where their pages end.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
-        let numbers = |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
+        let numbers =
+            |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
         let leases = self.leases.iter().map(|lease| StateHash::of(&numbers(lease)));
         let parts = self.auth.iter().map(|part| checksum_of(&**part));
         let parts = parts.chain(self.claims.iter().map(checksum_of));
@@ -58,7 +70,8 @@ impl ViewPage {
 }
 
 impl StateHash {
-    /// Returns the hash of a snapshot section. The summary of deletes may differ between members, so it hashes to zero.
+    /// Returns the hash of a snapshot section. The summary of deletes may differ between members,
+    /// so it hashes to zero.
     pub(super) fn of_section(part: &SnapshotSection) -> StateHash {
         match part {
             SnapshotSection::Quotas(part) => StateHash::of(&[checksum_of(part).into()]),
@@ -74,7 +87,7 @@ mod tests {
     use crate::proto::etcdserverpb::compare::CompareTarget;
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
-    use crate::types::{Command, StoreFormat, LeaseCommand};
+    use crate::types::{Command, LeaseCommand, StoreFormat};
 
     fn store(hash_seed: u64) -> Store {
         let mut store = Store::new(hash_seed, false, 8);

@@ -12,31 +12,41 @@
 //!   deletes        list         key ranges that cover the compacted deletes
 //! ```
 //!
-//! Each change gets the next revision, and a transaction is one change. An empty store has revision 1. A delete writes a *tombstone*, which is a version without a value; all other versions are *live*. The store can therefore be read as it was at any revision since the last compaction (`view.rs`, `range.rs`, `range_count.rs`).
+//! Each change gets the next revision, and a transaction is one change. An empty store has
+//! revision 1. A delete writes a *tombstone*, which is a version without a value; all other
+//! versions are *live*. The store can therefore be read as it was at any revision since the last
+//! compaction (`view.rs`, `range.rs`, `range_count.rs`).
 //!
-//! A compaction sets the first readable revision, identically on all members. [`Store::trim`] then frees the older versions in small steps, except those that an open view still needs (`retention.rs`, `history/mod.rs`, `pinned_versions.rs`).
+//! A compaction sets the first readable revision, identically on all members. [`Store::trim`] then
+//! frees the older versions in small steps, except those that an open view still needs
+//! (`retention.rs`, `history/mod.rs`, `pinned_versions.rs`).
 //!
-//! The log contains etcd's requests as the clients sent them, and each member determines their outcome when it applies them (`validate.rs`, `planner.rs`, `txn/mod.rs`). Commands and reads pause after a given amount of [work](Store::work), so that they cannot block the executor. Pausing never changes their outcome (`work_meter.rs`).
+//! The log contains etcd's requests as the clients sent them, and each member determines their
+//! outcome when it applies them (`validate.rs`, `planner.rs`, `txn/mod.rs`). Commands and reads
+//! pause after a given amount of [work](Store::work), so that they cannot block the executor.
+//! Pausing never changes their outcome (`work_meter.rs`).
 //!
-//! Most of the time of a write is spent on cache misses. Apply therefore hashes the keys of the next commands in advance, prefetches their memory (`prefetch.rs`), and uses each hash for both tables (`write.rs`).
+//! Most of the time of a write is spent on cache misses. Apply therefore hashes the keys of the
+//! next commands in advance, prefetches their memory (`prefetch.rs`), and uses each hash for both
+//! tables (`write.rs`).
 
-mod read;
-mod index;
 mod auth;
-mod published_changes;
 mod history;
+mod index;
 mod integrity;
 mod lease;
-mod snapshot_load;
 mod memory;
-mod work_meter;
+mod published_changes;
 mod quotas;
+mod read;
+mod snapshot_load;
 #[cfg(test)]
 pub(crate) mod test_counters;
 #[cfg(test)]
 mod tests;
 mod txn;
 mod version;
+mod work_meter;
 mod write;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -45,64 +55,71 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use auth::{
-    AuthStore, AuthError, DeniedAccess, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, ReadableKeys,
-    UserPermissions, KeyAccess, check_change, check_role_size,
+    AuthError, AuthStore, DeniedAccess, KeyAccess, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES,
+    ROOT, ReadableKeys, UserPermissions, check_change, check_role_size,
 };
-pub use published_changes::PublishedChanges;
-pub use txn::validate::{TxnDeletes, TxnLimits, check_range, check_txn, deletes_own_put};
-pub use txn::planner::MAX_TXN_VISITS;
 pub use history::delete_summary::SUMMARY_RANGES;
-pub use txn::cost_estimate::{TxnCost, max_copied_bytes};
-pub use read::watch_events::{WorkBudget, EventCursor, StoreEvent, StoreEvents, EventFilter, WatchedHistory};
-pub use read::range_results::{has_filters, is_by_key};
-pub use memory::garbage::StoreGarbage;
-pub use lease::{ExpiredLease, LEASE_BYTES};
-pub use lease::key_search::LeaseKeySearch;
 pub use history::early_compaction::HistoricalReads;
+pub use index::key_table::{HasKey, KeyTable};
 pub use index::prefetch::{PREFETCH_KEYS, PrefetchedCommands};
-pub use txn::read_only_txn::ReadOnlyTxn;
+pub use lease::key_search::LeaseKeySearch;
+pub use lease::{ExpiredLease, LEASE_BYTES};
+pub use memory::garbage::StoreGarbage;
+pub use published_changes::PublishedChanges;
 pub use quotas::{MAX_QUOTAS, QuotaUse};
 pub use read::range::{MAX_RANGE_BYTES, RangeRead};
+pub use read::range_results::{has_filters, is_by_key};
 pub use read::read_handle::StoreReadHandle;
-pub use read::watch_resume::{ResumeOutcome, ResumeCheck};
 pub use read::scan::RangeScan;
-pub use index::key_table::{HasKey, KeyTable};
+pub use read::view::{ReaderKind, RevisionHold, StoreView, ViewPage};
+pub use read::watch_events::{
+    EventCursor, EventFilter, StoreEvent, StoreEvents, WatchedHistory, WorkBudget,
+};
+pub use read::watch_resume::{ResumeCheck, ResumeOutcome};
+pub use txn::cost_estimate::{TxnCost, max_copied_bytes};
+pub use txn::planner::MAX_TXN_VISITS;
+pub use txn::read_only_txn::ReadOnlyTxn;
+pub use txn::validate::{TxnDeletes, TxnLimits, check_range, check_txn, deletes_own_put};
 pub use txn::{has_puts, is_read_only};
-pub use version::{VersionFields, StateHash, Version, key_memory_bytes, messages};
-pub use read::view::{RevisionHold, ViewPage, ReaderKind, StoreView};
+pub use version::{StateHash, Version, VersionFields, key_memory_bytes, messages};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
-use crate::types::{Command, StoreFormat, HistoryStart, MAX_KEY_BYTES, Revision, UserId};
-use history::delete_summary::DeleteSummary;
-use index::event_index::EventIndex;
+use crate::types::{Command, HistoryStart, MAX_KEY_BYTES, Revision, StoreFormat, UserId};
 use history::OlderVersions;
+use history::delete_summary::DeleteSummary;
+use history::retention::HistoryRetention;
+use index::block_deque::BlockDeque;
+use index::event_index::EventIndex;
+use index::index_builder::IndexBuilder;
+use index::key_table::KeyHash;
+use index::sorted_index::SortedIndex;
 use lease::LeaseTable;
 pub use memory::INDEX_BYTES;
 use memory::LiveSizes;
-use work_meter::WorkMeter;
-use index::sorted_index::SortedIndex;
-use read::page_count_cache::PageCountCache;
-use index::block_deque::BlockDeque;
 use quotas::NewQuota;
-use history::retention::HistoryRetention;
-use index::index_builder::IndexBuilder;
-use index::key_table::KeyHash;
+use read::page_count_cache::PageCountCache;
 use txn::RunningTxn;
+use work_meter::WorkMeter;
 
-/// The replicated state of a cluster: the keys with their history, the leases, the users and the quotas.
+/// The replicated state of a cluster: the keys with their history, the leases, the users and the
+/// quotas.
 #[derive(Debug)]
 pub struct Store {
     format: StoreFormat,
-    /// The last complete revision. The versions that a paused command has written so far have the next revision.
+    /// The last complete revision. The versions that a paused command has written so far have the
+    /// next revision.
     revision: Revision,
-    /// The newest version of each key. A deleted key keeps its tombstone here until trimming frees it.
+    /// The newest version of each key. A deleted key keeps its tombstone here until trimming frees
+    /// it.
     newest: KeyTable<Version>,
     /// The replaced versions of each key that has any.
     older: KeyTable<OlderVersions>,
-    /// The newest versions in key order. Unset while a recovering store [defers](Store::defer_sorted_index) building the index.
+    /// The newest versions in key order. Unset while a recovering store
+    /// [defers](Store::defer_sorted_index) building the index.
     sorted_index: OnceCell<SortedIndex>,
     index_builder: RefCell<Option<IndexBuilder>>,
-    /// True if the sorted index must no longer be deferred, because it was needed or already deferred once since the store was cleared.
+    /// True if the sorted index must no longer be deferred, because it was needed or already
+    /// deferred once since the store was cleared.
     keeps_index: bool,
     page_counts: RefCell<PageCountCache>,
     /// Every put and delete in revision order. The queue is complete from `first_event` on.
@@ -114,7 +131,8 @@ pub struct Store {
     /// The revision of the last put.
     last_put: Revision,
     paused: Option<PausedCommand>,
-    /// Counts the work done, which decides when commands and reads pause. See [`work`](Store::work).
+    /// Counts the work done, which decides when commands and reads pause. See
+    /// [`work`](Store::work).
     work: WorkMeter,
     /// True while a snapshot is being loaded, and the store holds only a part of it.
     is_loading: bool,
@@ -122,7 +140,8 @@ pub struct Store {
     is_corrupt: Cell<bool>,
     /// The number and the total size of the live keys.
     sizes: LiveSizes,
-    /// The new versions that the workers' shards have yet to receive. `None` if the store does not publish changes.
+    /// The new versions that the workers' shards have yet to receive. `None` if the store does not
+    /// publish changes.
     changes: Option<PublishedChanges>,
     counts: StoreCounters,
 }
@@ -151,7 +170,8 @@ enum PausedCommand {
 /// The outcome of applying a command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApplyOutcome {
-    /// The revision of the store after the command. If the command changed any key, this is the revision of that change.
+    /// The revision of the store after the command. If the command changed any key, this is the
+    /// revision of that change.
     pub revision: Revision,
     /// The effect of the command, or the reason why it was rejected.
     pub result: Result<CommandEffect, StoreError>,
@@ -162,7 +182,8 @@ pub struct ApplyOutcome {
 pub enum CommandEffect {
     /// The command changed a key, a lease or a quota.
     Changed,
-    /// The command changed no key. For example, it deleted a missing key, revoked a lease without keys, or was not a write.
+    /// The command changed no key. For example, it deleted a missing key, revoked a lease without
+    /// keys, or was not a write.
     Unchanged,
     /// The command was a transaction, with this response.
     Txn(Box<TxnResponse>),
@@ -170,7 +191,8 @@ pub enum CommandEffect {
     Granted(i64),
 }
 
-/// The reason why the store rejects a request. The messages match etcd's, because clients compare them.
+/// The reason why the store rejects a request. The messages match etcd's, because clients compare
+/// them.
 #[derive(
     Clone, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumCount, strum::EnumMessage,
 )]
@@ -234,7 +256,10 @@ pub enum StoreError {
 impl Store {
     /// Creates an empty store.
     ///
-    /// `hash_seed` seeds the hash tables, and affects only the memory layout. If `publishes_changes` is true, the store collects new versions for the workers' shards. `trim_steps` is the number of events that one call of [`trim`](Store::trim) visits when there are no writes.
+    /// `hash_seed` seeds the hash tables, and affects only the memory layout. If
+    /// `publishes_changes` is true, the store collects new versions for the workers' shards.
+    /// `trim_steps` is the number of events that one call of [`trim`](Store::trim) visits when
+    /// there are no writes.
     #[must_use]
     pub fn new(hash_seed: u64, publishes_changes: bool, trim_steps: usize) -> Store {
         Store {
@@ -262,7 +287,8 @@ impl Store {
         }
     }
 
-    /// Sets the capacity of a new store's summary of deletes. The simulator uses a small one, so that short runs fill it.
+    /// Sets the capacity of a new store's summary of deletes. The simulator uses a small one, so
+    /// that short runs fill it.
     #[must_use]
     pub fn with_summary_ranges(self, max_ranges: usize) -> Store {
         Store { delete_summary: DeleteSummary::new(max_ranges, self.delete_summary.floor), ..self }
@@ -279,11 +305,18 @@ impl Store {
         while self.trim() {}
     }
 
-    /// Applies a command until the store's [work](Store::work) reaches `pause_at`. Returns `None` if the command paused and must be [resumed](Store::resume). If `responds` is false, no response is built for a transaction.
+    /// Applies a command until the store's [work](Store::work) reaches `pause_at`. Returns `None`
+    /// if the command paused and must be [resumed](Store::resume). If `responds` is false, no
+    /// response is built for a transaction.
     ///
     /// # Panics
     /// When another command is paused.
-    pub fn begin(&mut self, command: Command, responds: bool, pause_at: u64) -> Option<ApplyOutcome> {
+    pub fn begin(
+        &mut self,
+        command: Command,
+        responds: bool,
+        pause_at: u64,
+    ) -> Option<ApplyOutcome> {
         if let Some((user, key, value)) = command.as_set() {
             return Some(self.apply_put(user, self.newest.hash(key), key, value));
         }
@@ -314,10 +347,13 @@ impl Store {
             Command::Quota(quota) => return self.begin_quota(quota, pause_at),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
-            // A compaction without a user is the leader's automatic one. A client's request also erases the names of deleted keys.
+            // A compaction without a user is the leader's automatic one. A client's request also
+            // erases the names of deleted keys.
             Command::Compact(revision) if user.is_none() => self.compact(revision),
             Command::Compact(revision) => self.compact_on_request(revision),
-            Command::Set { .. } | Command::SetAsUser { .. } => unreachable!("a put has returned above"),
+            Command::Set { .. } | Command::SetAsUser { .. } => {
+                unreachable!("a put has returned above")
+            }
             Command::AsUser(..) => unreachable!("a command has one user"),
             Command::Batch(_) => Ok(CommandEffect::Unchanged),
             // Formats before `AUTH` have no users, but a faulty peer may have logged the change.
@@ -332,14 +368,16 @@ impl Store {
             }
         };
 
-        // Charge every command at least one unit, so that a long run of trivial commands also pauses.
+        // Charge every command at least one unit, so that a long run of trivial commands also
+        // pauses.
         if self.work() == work_before {
-        self.work.charge(1);
+            self.work.charge(1);
         }
         Some(self.finish(result))
     }
 
-    /// Like [`begin`](Store::begin), for the next command of an encoded batch. A plain put is not decoded, but copied directly from the batch into its new version.
+    /// Like [`begin`](Store::begin), for the next command of an encoded batch. A plain put is not
+    /// decoded, but copied directly from the batch into its new version.
     ///
     /// # Panics
     /// When another command is paused, or the next one is missing or malformed.
@@ -357,7 +395,8 @@ impl Store {
         }
     }
 
-    /// Continues the paused command until the work meter reaches `pause_at`. Returns `None` if it paused again.
+    /// Continues the paused command until the work meter reaches `pause_at`. Returns `None` if it
+    /// paused again.
     ///
     /// # Panics
     /// When no command is paused.
@@ -375,7 +414,8 @@ impl Store {
         self.paused.is_some()
     }
 
-    /// Returns the total work of all commands and reads so far. One unit is one visited key, or 512 copied bytes.
+    /// Returns the total work of all commands and reads so far. One unit is one visited key, or 512
+    /// copied bytes.
     #[must_use]
     pub fn work(&self) -> u64 {
         self.work.total()
@@ -387,11 +427,7 @@ impl Store {
         self.counts
     }
 
-    fn begin_txn(
-        &mut self,
-        request: TxnRequest,
-        responds: bool,
-    ) -> Result<RunningTxn, StoreError> {
+    fn begin_txn(&mut self, request: TxnRequest, responds: bool) -> Result<RunningTxn, StoreError> {
         // Validate again: a faulty peer may have logged the transaction without checking it.
         self.work.charge(1 + check_txn(&request, TxnLimits::for_format(self.format))?);
         if self.format < StoreFormat::PUT_THEN_DELETE && deletes_own_put(&request) {
@@ -412,10 +448,11 @@ impl Store {
             self.require_sorted_index();
         }
 
-        // A single put or delete with options is also logged as a transaction. Do not count it as one in the metrics.
+        // A single put or delete with options is also logged as a transaction. Do not count it as
+        // one in the metrics.
         let parts = request.compare.len() + request.success.len() + request.failure.len();
         if parts > 1 {
-        self.counts.txns += 1;
+            self.counts.txns += 1;
         }
 
         Ok(RunningTxn::new(request, responds, self))
@@ -423,7 +460,11 @@ impl Store {
 
     fn continue_txn(&mut self, mut txn: RunningTxn, pause_at: u64) -> Option<ApplyOutcome> {
         // If the sorted index is being built, the transaction waits until that is done.
-        let result = if self.advance_sort(pause_at) { txn.advance(self, pause_at).transpose() } else { None };
+        let result = if self.advance_sort(pause_at) {
+            txn.advance(self, pause_at).transpose()
+        } else {
+            None
+        };
         let Some(result) = result else {
             self.paused = Some(PausedCommand::Txn(Box::new(txn)));
             return None;
@@ -435,7 +476,8 @@ impl Store {
         Some(self.finish(effect))
     }
 
-    /// Applies a put that is logged as a command of its own, if the user's permissions and the quotas allow it.
+    /// Applies a put that is logged as a command of its own, if the user's permissions and the
+    /// quotas allow it.
     fn apply_put(&mut self, user: UserId, hash: KeyHash, key: &[u8], value: &[u8]) -> ApplyOutcome {
         assert!(self.paused.is_none(), "commands are applied one after another");
         if self.auth.is_enabled()
@@ -458,7 +500,8 @@ impl Store {
         self.finish(Err(error.into()))
     }
 
-    /// Completes a command: samples the size of the history, and returns the outcome with the current revision.
+    /// Completes a command: samples the size of the history, and returns the outcome with the
+    /// current revision.
     fn finish(&mut self, result: Result<CommandEffect, StoreError>) -> ApplyOutcome {
         debug_assert!(self.paused.is_none(), "a paused command cannot finish");
 
@@ -486,7 +529,10 @@ impl Store {
         CommandEffect::Changed
     }
 
-    /// Switches to a later format. The first format does not replicate history: members that replayed the log have the recent changes, while members that loaded a snapshot have only the keys. When leaving it, the history therefore starts at a new revision, which is the same on all members.
+    /// Switches to a later format. The first format does not replicate history: members that
+    /// replayed the log have the recent changes, while members that loaded a snapshot have only the
+    /// keys. When leaving it, the history therefore starts at a new revision, which is the same on
+    /// all members.
     fn upgrade(&mut self, format: StoreFormat) {
         if self.format == StoreFormat::FIRST && format > StoreFormat::FIRST {
             let is_new = self.revision == Revision(0);
@@ -503,7 +549,8 @@ impl Store {
         self.get_at(key, self.revision)
     }
 
-    /// Returns the version that a key had at `revision`, or `None` if the key did not exist then. `newest` must be the key's newest version.
+    /// Returns the version that a key had at `revision`, or `None` if the key did not exist then.
+    /// `newest` must be the key's newest version.
     fn version_at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
         self.older.version_at(newest, revision)
     }
@@ -520,7 +567,8 @@ impl Store {
         Ok(CommandEffect::Unchanged)
     }
 
-    /// Compacts at a client's request. Unlike an automatic compaction, this also erases the names of deleted keys, so that watches from before `revision` are cancelled as in etcd.
+    /// Compacts at a client's request. Unlike an automatic compaction, this also erases the names
+    /// of deleted keys, so that watches from before `revision` are cancelled as in etcd.
     fn compact_on_request(&mut self, revision: Revision) -> Result<CommandEffect, StoreError> {
         let result = self.compact(revision);
 
@@ -531,7 +579,8 @@ impl Store {
         result
     }
 
-    /// Removes all contents, and returns them to be freed incrementally. Open views are cancelled, and a paused command is discarded.
+    /// Removes all contents, and returns them to be freed incrementally. Open views are cancelled,
+    /// and a paused command is discarded.
     pub fn clear(&mut self) -> StoreGarbage {
         self.sizes = LiveSizes::default();
         let abandoned = self.retention.clear(self.events.len());
@@ -580,7 +629,8 @@ impl Store {
         self.retention.compacted
     }
 
-    /// Returns the format and the first readable revision, or `None` in the first format, which has no history.
+    /// Returns the format and the first readable revision, or `None` in the first format, which has
+    /// no history.
     #[must_use]
     pub fn history_start(&self) -> Option<HistoryStart> {
         (self.format > StoreFormat::FIRST)
@@ -611,14 +661,20 @@ impl Store {
         self.newest.state_hash()
     }
 
-    /// Returns the hash of the keys selected by `is_wanted`, at the last complete revision. The simulator uses it to compare the workers' shards with the store.
+    /// Returns the hash of the keys selected by `is_wanted`, at the last complete revision. The
+    /// simulator uses it to compare the workers' shards with the store.
     #[must_use]
     pub fn state_hash_of(&self, is_wanted: impl Fn(&[u8]) -> bool) -> StateHash {
         let wanted = self.sorted_index().range(&[], None).filter(|newest| is_wanted(newest.key()));
-        wanted.filter_map(|newest| self.version_at(newest, self.revision)).map(Version::state_hash).sum()
+        wanted
+            .filter_map(|newest| self.version_at(newest, self.revision))
+            .map(Version::state_hash)
+            .sum()
     }
 
-    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision. Deletes at the compacted revision itself are excluded, because a member may have [discarded](Store::discard_trailing_deletes) them.
+    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted
+    /// revision. Deletes at the compacted revision itself are excluded, because a member may have
+    /// [discarded](Store::discard_trailing_deletes) them.
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
         let start = self.history_start();

@@ -1,4 +1,5 @@
-//! Collects newly written versions for the workers, each of which serves gets from its own copy of one shard of the keys.
+//! Collects newly written versions for the workers, each of which serves gets from its own copy of
+//! one shard of the keys.
 
 use super::{Store, Version};
 
@@ -7,7 +8,8 @@ use super::{Store, Version};
 pub struct PublishedChanges {
     /// True if the store was cleared before these changes, so the shards must be cleared first.
     pub is_cleared: bool,
-    /// Each new version, with the bytes that stay allocated until the shard has applied it: its own size plus that of the version that it replaces.
+    /// Each new version, with the bytes that stay allocated until the shard has applied it: its own
+    /// size plus that of the version that it replaces.
     pub versions: Vec<(Version, usize)>,
 }
 
@@ -19,9 +21,11 @@ impl PublishedChanges {
 }
 
 impl Store {
-    /// Takes the changes since the last call. Returns `None` if there are none, or if the store does not publish changes.
+    /// Takes the changes since the last call. Returns `None` if there are none, or if the store
+    /// does not publish changes.
     ///
-    /// The changes of a paused command are included. They have a later revision than the store, and must not be shown to readers until the command finishes.
+    /// The changes of a paused command are included. They have a later revision than the store, and
+    /// must not be shown to readers until the command finishes.
     pub fn take_changes(&mut self) -> Option<PublishedChanges> {
         let changes = self.changes.as_mut()?;
         (changes.is_cleared || !changes.versions.is_empty()).then(|| std::mem::take(changes))

@@ -1,10 +1,16 @@
 //! Enforces size quotas on key prefixes, so that one tenant cannot fill a shared store.
 //!
-//! A key is charged for its own bytes, its value and [`KEY_CHARGE_BYTES`]. A write is allowed if every affected prefix stays within its quota or does not grow. Apply checks this before it changes anything, so quotas are exact, and a rejected write takes no revision.
+//! A key is charged for its own bytes, its value and [`KEY_CHARGE_BYTES`]. A write is allowed if
+//! every affected prefix stays within its quota or does not grow. Apply checks this before it
+//! changes anything, so quotas are exact, and a rejected write takes no revision.
 //!
-//! For a transaction, only the branches that run are counted. Its deletes of single keys free up quota for its puts, but its range deletes do not: a range may have millions of keys, which would have to be visited twice.
+//! For a transaction, only the branches that run are counted. Its deletes of single keys free up
+//! quota for its puts, but its range deletes do not: a range may have millions of keys, which would
+//! have to be visited twice.
 //!
-//! Only the limits are replicated. The usage is updated whenever a live version is added or replaced, including while a snapshot loads. If there are no quotas, they cost a write one comparison.
+//! Only the limits are replicated. The usage is updated whenever a live version is added or
+//! replaced, including while a snapshot loads. If there are no quotas, they cost a write one
+//! comparison.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +18,12 @@ use bytes::Bytes;
 
 use super::work_meter::KEY_TESTS_PER_UNIT;
 use super::{ApplyOutcome, CommandEffect, PausedCommand, Store, StoreError, Version};
-use crate::types::{StoreFormat, KEY_CHARGE_BYTES, PrefixQuota, QuotaSection, Revision};
+use crate::types::{KEY_CHARGE_BYTES, PrefixQuota, QuotaSection, Revision, StoreFormat};
 
 /// The maximum number of quotas in a store.
 pub const MAX_QUOTAS: usize = 10_000;
-/// The maximum total size of all quota prefixes, so that all quotas fit into one message or snapshot frame.
+/// The maximum total size of all quota prefixes, so that all quotas fit into one message or
+/// snapshot frame.
 pub(super) const MAX_PREFIX_BYTES: usize = 2 << 20;
 
 /// The quota of a prefix, and its current usage.
@@ -26,7 +33,8 @@ pub struct QuotaUse {
     pub prefix: Bytes,
     /// The maximum total charge for the keys with this prefix.
     pub limit_bytes: u64,
-    /// The current total charge for those keys. It can exceed the limit if the limit was set below it.
+    /// The current total charge for those keys. It can exceed the limit if the limit was set below
+    /// it.
     pub used_bytes: u64,
 }
 
@@ -35,14 +43,16 @@ pub struct QuotaUse {
 pub(super) struct PrefixQuotas {
     /// Sorted by prefix.
     all: Vec<QuotaUse>,
-    /// For each quota, the position of the closest enclosing quota: the one with the longest prefix of this quota's prefix.
+    /// For each quota, the position of the closest enclosing quota: the one with the longest prefix
+    /// of this quota's prefix.
     parents: Vec<Option<usize>>,
     prefix_bytes: usize,
     /// If true, usage is still tracked, but no write is rejected.
     is_waived: bool,
 }
 
-/// A new quota whose initial usage is being summed up. No other command is applied meanwhile, so the keys do not change.
+/// A new quota whose initial usage is being summed up. No other command is applied meanwhile, so
+/// the keys do not change.
 #[derive(Debug)]
 pub(super) struct NewQuota {
     quota: QuotaUse,
@@ -50,21 +60,25 @@ pub(super) struct NewQuota {
     next: Vec<u8>,
 }
 
-/// The change in quota usage caused by the writes of a transaction so far. It is `None` until a write touches a prefix with a quota.
+/// The change in quota usage caused by the writes of a transaction so far. It is `None` until a
+/// write touches a prefix with a quota.
 #[derive(Debug, Default)]
 pub(super) struct QuotaGrowth(Option<Box<QuotaWrites>>);
 
-/// The writes of a transaction to keys under a quota. It is boxed, because most transactions have none.
+/// The writes of a transaction to keys under a quota. It is boxed, because most transactions have
+/// none.
 #[derive(Debug, Default)]
 struct QuotaWrites {
-    /// The new charge of each key that the transaction has written under a quota. It is 0 for a deleted key.
+    /// The new charge of each key that the transaction has written under a quota. It is 0 for a
+    /// deleted key.
     charges: BTreeMap<Bytes, u64>,
     /// The net change in usage, keyed by the position of the quota.
     added_bytes: BTreeMap<usize, i64>,
 }
 
 impl QuotaUse {
-    /// Returns whether the usage may change by `added_bytes`. A change that adds nothing is allowed even above the limit.
+    /// Returns whether the usage may change by `added_bytes`. A change that adds nothing is allowed
+    /// even above the limit.
     fn allows(&self, added_bytes: i64) -> bool {
         added_bytes <= 0 || self.used_bytes + added_bytes.cast_unsigned() <= self.limit_bytes
     }
@@ -97,15 +111,20 @@ impl PrefixQuotas {
 
     /// Returns the limits for a snapshot, or `None` if there are no quotas.
     pub(super) fn snapshot_part(&self) -> Option<QuotaSection> {
-        let limit =
-            |quota: &QuotaUse| PrefixQuota { prefix: quota.prefix.clone(), limit_bytes: quota.limit_bytes };
-        (!self.all.is_empty()).then(|| QuotaSection { quotas: self.all.iter().map(limit).collect() })
+        let limit = |quota: &QuotaUse| PrefixQuota {
+            prefix: quota.prefix.clone(),
+            limit_bytes: quota.limit_bytes,
+        };
+        (!self.all.is_empty())
+            .then(|| QuotaSection { quotas: self.all.iter().map(limit).collect() })
     }
 
-    /// Loads the quotas from a snapshot, with zero usage. This must precede the keys, whose loading adds up the usage.
+    /// Loads the quotas from a snapshot, with zero usage. This must precede the keys, whose loading
+    /// adds up the usage.
     pub(super) fn load(&mut self, part: QuotaSection) {
-        let limits =
-            BTreeMap::from_iter(part.quotas.into_iter().map(|quota| (quota.prefix, quota.limit_bytes)));
+        let limits = BTreeMap::from_iter(
+            part.quotas.into_iter().map(|quota| (quota.prefix, quota.limit_bytes)),
+        );
         let unused = |(prefix, limit_bytes)| QuotaUse { prefix, limit_bytes, used_bytes: 0 };
         self.all = limits.into_iter().map(unused).collect();
         self.rebuild_index();
@@ -115,9 +134,13 @@ impl PrefixQuotas {
         self.all.binary_search_by(|quota| quota.prefix[..].cmp(prefix))
     }
 
-    /// Recomputes `prefix_bytes` and the links to enclosing quotas, after the list of quotas has changed.
+    /// Recomputes `prefix_bytes` and the links to enclosing quotas, after the list of quotas has
+    /// changed.
     fn rebuild_index(&mut self) {
-        debug_assert!(self.all.is_sorted_by(|one, next| one.prefix < next.prefix), "prefixes are sorted and unique");
+        debug_assert!(
+            self.all.is_sorted_by(|one, next| one.prefix < next.prefix),
+            "prefixes are sorted and unique"
+        );
 
         self.prefix_bytes = self.all.iter().map(|quota| quota.prefix.len()).sum();
         self.parents.clear();
@@ -146,9 +169,12 @@ impl PrefixQuotas {
         self.longest_match_from(last, key)
     }
 
-    /// Returns the position of the quota with the longest prefix of `key`, given `last`, the last quota that sorts at or before the key.
+    /// Returns the position of the quota with the longest prefix of `key`, given `last`, the last
+    /// quota that sorts at or before the key.
     ///
-    /// Every string that sorts between a prefix and a key with that prefix also starts with the prefix. So each quota that covers the key is either `last` or one of the quotas that enclose `last`.
+    /// Every string that sorts between a prefix and a key with that prefix also starts with the
+    /// prefix. So each quota that covers the key is either `last` or one of the quotas that enclose
+    /// `last`.
     fn longest_match_from(&self, last: Option<usize>, key: &[u8]) -> Option<usize> {
         let mut candidates = std::iter::successors(last, |at| self.parents[*at]);
         candidates.find(|at| key.starts_with(&self.all[*at].prefix))
@@ -156,7 +182,8 @@ impl PrefixQuotas {
 }
 
 impl QuotaGrowth {
-    /// Records the transaction's next put or delete of a single key. `value_bytes` is `None` for a delete.
+    /// Records the transaction's next put or delete of a single key. `value_bytes` is `None` for a
+    /// delete.
     pub(super) fn record_write(&mut self, key: &Bytes, value_bytes: Option<usize>, store: &Store) {
         let mut covering = store.sizes.quotas.covering(key).peekable();
         if covering.peek().is_none() {
@@ -172,7 +199,8 @@ impl QuotaGrowth {
         }
     }
 
-    /// Checks that the transaction's writes together fit all quotas. If nested quotas are exceeded, the error names the longest prefix.
+    /// Checks that the transaction's writes together fit all quotas. If nested quotas are exceeded,
+    /// the error names the longest prefix.
     pub(super) fn check(&self, store: &Store) -> Result<(), StoreError> {
         let PrefixQuotas { all, is_waived, .. } = &store.sizes.quotas;
         let Some(written) = &self.0 else { return Ok(()) };
@@ -196,7 +224,8 @@ impl Store {
         self.sizes.quotas.position(prefix).ok().map(|at| &self.quotas()[at])
     }
 
-    /// Stops enforcing quotas. A salvaged log may lack the deletes that freed space for later writes, and replaying it must not reject those writes.
+    /// Stops enforcing quotas. A salvaged log may lack the deletes that freed space for later
+    /// writes, and replaying it must not reject those writes.
     pub fn waive_quotas(&mut self) {
         self.sizes.quotas.is_waived = true;
     }
@@ -204,7 +233,8 @@ impl Store {
     /// Checks that putting `key` with a value of `value_bytes` fits all quotas.
     ///
     /// # Errors
-    /// When a quota would be exceeded. If several nested quotas would be, the error names the longest prefix.
+    /// When a quota would be exceeded. If several nested quotas would be, the error names the
+    /// longest prefix.
     #[inline]
     pub fn check_quotas(&self, key: &[u8], value_bytes: usize) -> Result<(), StoreError> {
         let quotas = &self.sizes.quotas;
@@ -220,14 +250,17 @@ impl Store {
         }
 
         let added_bytes = new_bytes - self.charge_of(key).cast_signed();
-        covering.find(|quota| !quota.allows(added_bytes)).map_or(Ok(()), |quota| Err(quota.exceeded_error()))
+        covering
+            .find(|quota| !quota.allows(added_bytes))
+            .map_or(Ok(()), |quota| Err(quota.exceeded_error()))
     }
 
     fn charge_of(&self, key: &[u8]) -> u64 {
         self.get(key).map_or(0, |version| charge(version.payload_bytes()))
     }
 
-    /// Sets a quota, or deletes it if the limit is 0. Like [`Store::begin`], it returns `None` if the command paused. Deleting a missing quota has the effect [`CommandEffect::Unchanged`].
+    /// Sets a quota, or deletes it if the limit is 0. Like [`Store::begin`], it returns `None` if
+    /// the command paused. Deleting a missing quota has the effect [`CommandEffect::Unchanged`].
     pub(super) fn begin_quota(
         &mut self,
         PrefixQuota { prefix, limit_bytes }: PrefixQuota,
@@ -239,7 +272,8 @@ impl Store {
             quotas.all.len() >= MAX_QUOTAS || quotas.prefix_bytes + prefix.len() > MAX_PREFIX_BYTES;
 
         let result = match (quotas.position(&prefix), limit_bytes) {
-            // Formats before `QUOTAS` have no quotas, but a faulty peer may have logged the command.
+            // Formats before `QUOTAS` have no quotas, but a faulty peer may have logged the
+            // command.
             _ if self.format < StoreFormat::QUOTAS => Ok(CommandEffect::Unchanged),
             (Err(_), 0) => Ok(CommandEffect::Unchanged),
             (Ok(at), 0) => {
@@ -260,14 +294,22 @@ impl Store {
                     used_bytes: 0,
                 };
                 self.require_sorted_index();
-                return self.continue_new_quota(Box::new(NewQuota { quota, next: prefix.into() }), pause_at);
+                return self.continue_new_quota(
+                    Box::new(NewQuota { quota, next: prefix.into() }),
+                    pause_at,
+                );
             }
         };
         Some(self.finish(result))
     }
 
-    /// Continues to sum up the usage of a new quota, and installs the quota after its last key. Returns `None` if it paused.
-    pub(super) fn continue_new_quota(&mut self, mut new: Box<NewQuota>, pause_at: u64) -> Option<ApplyOutcome> {
+    /// Continues to sum up the usage of a new quota, and installs the quota after its last key.
+    /// Returns `None` if it paused.
+    pub(super) fn continue_new_quota(
+        &mut self,
+        mut new: Box<NewQuota>,
+        pause_at: u64,
+    ) -> Option<ApplyOutcome> {
         if !self.advance_sort(pause_at) || !self.sum_keys(&mut new, pause_at) {
             self.paused = Some(PausedCommand::Quota(new));
             return None;
@@ -280,10 +322,13 @@ impl Store {
         Some(self.finish(Ok(CommandEffect::Changed)))
     }
 
-    /// Adds more keys to the usage of a new quota, until the work meter reaches `pause_at`. Returns true after the last key.
+    /// Adds more keys to the usage of a new quota, until the work meter reaches `pause_at`. Returns
+    /// true after the last key.
     fn sum_keys(&self, NewQuota { quota, next }: &mut NewQuota, pause_at: u64) -> bool {
-        let keys =
-            self.prefetched(self.sorted_index().range_at(next, None, self.revision), Revision(u64::MAX));
+        let keys = self.prefetched(
+            self.sorted_index().range_at(next, None, self.revision),
+            Revision(u64::MAX),
+        );
         let keys = keys.take_while(|newest| newest.key().starts_with(&quota.prefix));
         let paused = self.work.walk(keys, pause_at, |newest| {
             quota.used_bytes +=

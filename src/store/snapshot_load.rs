@@ -1,13 +1,15 @@
 //! Fills an empty store with the contents of a snapshot.
 //!
-//! A snapshot states its number of keys in advance, so the hash table can be sized once and does not grow while loading.
+//! A snapshot states its number of keys in advance, so the hash table can be sized once and does
+//! not grow while loading.
 
 use super::index::prefetch::PrefetchBatch;
 use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
-use crate::types::{AuthSnapshotPart, StoreFormat, HistoryStart, Revision, SnapshotSection};
+use crate::types::{AuthSnapshotPart, HistoryStart, Revision, SnapshotSection, StoreFormat};
 
-/// The sentinel floor of the summary of deletes while a snapshot is loading and has not supplied a summary.
+/// The sentinel floor of the summary of deletes while a snapshot is loading and has not supplied a
+/// summary.
 const NO_SUMMARY: Revision = Revision(u64::MAX);
 
 impl Store {
@@ -22,17 +24,20 @@ impl Store {
         self.is_loading = true;
     }
 
-    /// Reserves hash table capacity for `keys` keys in the empty store. Growing the table later would rehash all its keys.
+    /// Reserves hash table capacity for `keys` keys in the empty store. Growing the table later
+    /// would rehash all its keys.
     pub fn reserve(&mut self, keys: usize) {
         self.newest.reserve(keys);
     }
 
-    /// Loads a batch of versions from a snapshot. The versions from before the compacted revision must come first, followed by all later ones in revision order.
+    /// Loads a batch of versions from a snapshot. The versions from before the compacted revision
+    /// must come first, followed by all later ones in revision order.
     pub fn load(&mut self, messages: &[KeyValue]) {
         for messages in messages.chunks(PREFETCH_KEYS) {
             let hashes = self.prefetch_writes(messages.iter().map(|message| &message.key[..]));
             let versions: PrefetchBatch<Version> = messages.iter().map(Version::from).collect();
-            // Each insert misses the cache. Doing the inserts in a separate, tight loop lets the CPU overlap those misses.
+            // Each insert misses the cache. Doing the inserts in a separate, tight loop lets the
+            // CPU overlap those misses.
             let copies = hashes.iter().zip(versions.clone());
             let olds: PrefetchBatch<_> =
                 copies.map(|(hash, copy)| self.newest.insert(*hash, copy)).collect();
@@ -73,12 +78,14 @@ impl Store {
         }
     }
 
-    /// Completes the loading of a snapshot, and derives the retention bounds from the events that it contained.
+    /// Completes the loading of a snapshot, and derives the retention bounds from the events that
+    /// it contained.
     pub fn finish_load(&mut self) {
         self.is_loading = false;
         self.retention.events_since_trim = 0;
 
-        // The member that wrote the snapshot may have discarded the events of the compacted revision. Watches must then start after that revision.
+        // The member that wrote the snapshot may have discarded the events of the compacted
+        // revision. Watches must then start after that revision.
         let has_events =
             self.events.get(0).is_some_and(|first| first.revision() == self.retention.compacted);
         if !has_events && self.retention.compacted > Revision(1) {
@@ -89,7 +96,9 @@ impl Store {
         self.retention.last_released = self.retention.compacted;
         self.retention.sample_size(self.revision);
 
-        // If the snapshot had no summary of deletes, only the deletes among its events are known, so the floor is the first event. A summary's floor may be just after the compacted revision, if a client's compaction erased the names deleted there.
+        // If the snapshot had no summary of deletes, only the deletes among its events are known,
+        // so the floor is the first event. A summary's floor may be just after the compacted
+        // revision, if a client's compaction erased the names deleted there.
         let has_summary = self.delete_summary.floor != NO_SUMMARY;
         let max_floor = if has_summary { self.compacted().next() } else { self.first_event() };
         self.delete_summary.floor = self.delete_summary.floor.min(max_floor);

@@ -1,6 +1,8 @@
-//! Test-only instrumentation that counts what the store really does on the current thread, independently of its work meter.
+//! Test-only instrumentation that counts what the store really does on the current thread,
+//! independently of its work meter.
 //!
-//! A *step* is the load of one version, chunk or watcher, or the read of 512 bytes of a value. Tests compare these counts with the meter, and with the expected cost of an operation.
+//! A *step* is the load of one version, chunk or watcher, or the read of 512 bytes of a value.
+//! Tests compare these counts with the meter, and with the expected cost of an operation.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -8,7 +10,8 @@ use std::collections::BTreeSet;
 thread_local! {
     static STEPS: Cell<u64> = const { Cell::new(0) };
     static LAST_LOADED: Cell<usize> = const { Cell::new(0) };
-    /// Set during [`accesses`]: the counts so far, and the addresses of the versions in the simulated CPU cache.
+    /// Set during [`accesses`]: the counts so far, and the addresses of the versions in the
+    /// simulated CPU cache.
     static ACCESSES: RefCell<Option<(AccessCounts, BTreeSet<usize>)>> = const { RefCell::new(None) };
 }
 
@@ -32,7 +35,8 @@ pub(super) fn count(steps: usize) {
     STEPS.set(total() + steps as u64);
 }
 
-/// Records a load from `address`. It counts as a step unless the previous load had the same address.
+/// Records a load from `address`. It counts as a step unless the previous load had the same
+/// address.
 pub(crate) fn load(address: usize) {
     count(usize::from(LAST_LOADED.replace(address) != address));
     access(|counts, cached| counts.misses += usize::from(cached.insert(address)));

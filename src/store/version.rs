@@ -7,7 +7,9 @@
 //!    48 bits    3 bits   13 bits      2 x u64, optional       i64, optional           u16
 //! ```
 //!
-//! Most keys are written once and have no lease, so most versions omit both optional fields. That saves 24 MB per million keys. The checksum only detects memory corruption, and is never stored or sent (`integrity.rs`).
+//! Most keys are written once and have no lease, so most versions omit both optional fields. That
+//! saves 24 MB per million keys. The checksum only detects memory corruption, and is never stored
+//! or sent (`integrity.rs`).
 
 use std::hash::BuildHasher;
 use std::mem::size_of;
@@ -23,17 +25,20 @@ const KEY_BITS: u32 = 13;
 const FLAG_BITS: u32 = 3;
 const REVISION_SHIFT: u32 = KEY_BITS + FLAG_BITS;
 const DELETED: u64 = 1 << KEY_BITS;
-/// Set if the create revision and the write count are stored. Otherwise, this write created or deleted the key.
+/// Set if the create revision and the write count are stored. Otherwise, this write created or
+/// deleted the key.
 const IS_OVERWRITE: u64 = 2 << KEY_BITS;
 const HAS_LEASE: u64 = 4 << KEY_BITS;
 const _: () = assert!(MAX_KEY_BYTES < 1 << KEY_BITS);
 
 const CHECKSUM_BYTES: usize = size_of::<u16>();
 
-/// Values of at least this size are shared between the store and response messages. Smaller values are copied.
+/// Values of at least this size are shared between the store and response messages. Smaller values
+/// are copied.
 const MIN_SHARED_BYTES: usize = 512;
 
-/// One version of a key: either a value, or a tombstone that records a delete. Clones share the allocation.
+/// One version of a key: either a value, or a tombstone that records a delete. Clones share the
+/// allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version(SharedBlock);
 
@@ -46,7 +51,8 @@ pub struct VersionFields<'a> {
     pub value: Option<&'a [u8]>,
     /// The revision of the write that created this version (etcd's `mod_revision`).
     pub revision: Revision,
-    /// The revision of the write that created the key (etcd's `create_revision`). It is 0 for a tombstone.
+    /// The revision of the write that created the key (etcd's `create_revision`). It is 0 for a
+    /// tombstone.
     pub created: Revision,
     /// The number of writes since the key was created (etcd's `version`). It is 0 for a tombstone.
     pub writes: u64,
@@ -61,13 +67,16 @@ impl VersionFields<'_> {
     }
 }
 
-/// Returns the memory used by a newly created key without a lease, whose name and value together take `payload_bytes`.
+/// Returns the memory used by a newly created key without a lease, whose name and value together
+/// take `payload_bytes`.
 #[must_use]
 pub fn key_memory_bytes(payload_bytes: usize) -> usize {
     SharedBlock::memory_bytes_for(payload_bytes + CHECKSUM_BYTES) + super::INDEX_BYTES
 }
 
-/// An order-independent hash of a set of keys and values: the wrapping sum of a 64-bit hash of each. Equal data has the same hash on every server, and different data almost certainly does not.
+/// An order-independent hash of a set of keys and values: the wrapping sum of a 64-bit hash of
+/// each. Equal data has the same hash on every server, and different data almost certainly does
+/// not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateHash(pub u64);
 
@@ -106,7 +115,8 @@ impl Version {
         Version(block)
     }
 
-    /// Copies the version to a new allocation. The old checksum is copied too, because recomputing it would hide corruption.
+    /// Copies the version to a new allocation. The old checksum is copied too, because recomputing
+    /// it would hide corruption.
     pub(super) fn reallocated(&self) -> Version {
         Version(SharedBlock::new(self.header(), &[self.0.bytes()], |_| []))
     }
@@ -123,7 +133,8 @@ impl Version {
         self.0.bytes().ends_with(&checksum(self.0.header(), self.body()))
     }
 
-    /// Prefetches the header, the optional fields and a short key. That takes two cache lines, because a comparison reads 32 bytes even of a shorter key.
+    /// Prefetches the header, the optional fields and a short key. That takes two cache lines,
+    /// because a comparison reads 32 bytes even of a shorter key.
     pub(super) fn prefetch(&self) {
         #[cfg(test)]
         super::test_counters::access(|_, cached| _ = cached.insert(self.0.address()));
@@ -219,7 +230,8 @@ impl Version {
         self.0.memory_bytes()
     }
 
-    /// Returns the history memory that this version's event takes until it is trimmed: its queue entry, and for a delete also the tombstone.
+    /// Returns the history memory that this version's event takes until it is trimmed: its queue
+    /// entry, and for a delete also the tombstone.
     pub(super) fn event_bytes(&self) -> usize {
         size_of::<Version>() + if self.is_deleted() { self.memory_bytes() } else { 0 }
     }
@@ -227,7 +239,8 @@ impl Version {
     /// Returns the hash of all fields.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
-        // Include the header, because versions with equal bytes may differ in revision, flags or key length. Mixing keeps the hashes of similar versions from cancelling out in a sum.
+        // Include the header, because versions with equal bytes may differ in revision, flags or
+        // key length. Mixing keeps the hashes of similar versions from cancelling out in a sum.
         let content = u64::from(crc32fast::hash(self.body())) << 32 | self.body().len() as u64;
         StateHash(mix(mix(content).wrapping_add(self.header())))
     }
@@ -284,7 +297,8 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
-/// Converts versions to protobuf messages. Keys and small values are copied into one shared buffer, which is much faster than one allocation each. If `has_values` is false, the values are omitted.
+/// Converts versions to protobuf messages. Keys and small values are copied into one shared buffer,
+/// which is much faster than one allocation each. If `has_values` is false, the values are omitted.
 #[must_use]
 pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
     let is_shared = |version: &Version| version.value_bytes() >= MIN_SHARED_BYTES;
@@ -382,7 +396,8 @@ mod tests {
 
     #[test]
     fn the_state_hash_never_changes_between_releases() {
-        // Members of different releases compare their hashes, so a changed hash would look like divergence.
+        // Members of different releases compare their hashes, so a changed hash would look like
+        // divergence.
         let hash = Version::new(&first(b"greeting", b"hello", 7)).state_hash();
         assert_eq!(hash, StateHash(8_069_897_397_751_844_404));
     }

@@ -1,18 +1,21 @@
-//! Adds new versions to the store's indexes, and moves the versions that they replace to the history.
+//! Adds new versions to the store's indexes, and moves the versions that they replace to the
+//! history.
 //!
-//! A write hashes its key once, and looks it up once in the table of newest versions. An overwrite reuses the hash for the table of replaced versions.
+//! A write hashes its key once, and looks it up once in the table of newest versions. An overwrite
+//! reuses the hash for the table of replaced versions.
 
 use hashbrown::hash_table::Entry;
 
 use super::history::OlderVersions;
-use super::work_meter::VISIT_BYTES;
-use super::index::sorted_index::PositionHint;
 use super::index::key_table::{self, KeyHash};
-use super::{VersionFields, Store, Version};
-use crate::types::{StoreFormat, Revision};
+use super::index::sorted_index::PositionHint;
+use super::work_meter::VISIT_BYTES;
+use super::{Store, Version, VersionFields};
+use crate::types::{Revision, StoreFormat};
 
 impl Store {
-    /// Writes a new version of `key` at revision `at`. All puts go through this function, including those of transactions.
+    /// Writes a new version of `key` at revision `at`. All puts go through this function, including
+    /// those of transactions.
     pub(super) fn put(
         &mut self,
         hash: KeyHash,
@@ -25,10 +28,12 @@ impl Store {
 
         self.counts.puts += 1;
         let entry = self.newest.entry(hash, key);
-        let newest = if let Entry::Occupied(occupied) = &entry { Some(occupied.get()) } else { None };
+        let newest =
+            if let Entry::Occupied(occupied) = &entry { Some(occupied.get()) } else { None };
         let current = newest.and_then(|newest| self.older.version_at(newest, self.revision));
 
-        // Snapshots of the first format store no write count or create revision. Every put in that format counts as a create, so that all members agree.
+        // Snapshots of the first format store no write count or create revision. Every put in that
+        // format counts as a create, so that all members agree.
         let is_counted = self.format > StoreFormat::FIRST;
         let (created, writes) = match current.filter(|_| is_counted).map(Version::fields) {
             Some(current) => (current.created, current.writes + 1),
@@ -50,7 +55,9 @@ impl Store {
         self.update_indexes(hash, old, version);
     }
 
-    /// Deletes keys at revision `at`. `olds` must be their newest versions, all live and in key order. Updating one index at a time for all keys is faster than updating all indexes for one key at a time.
+    /// Deletes keys at revision `at`. `olds` must be their newest versions, all live and in key
+    /// order. Updating one index at a time for all keys is faster than updating all indexes for one
+    /// key at a time.
     pub(super) fn delete_all(&mut self, olds: Vec<Version>, at: Revision) {
         debug_assert_eq!(at, self.next_revision(), "a delete always gets the next revision");
 
@@ -85,7 +92,8 @@ impl Store {
         self.retention.add_history(version.event_bytes());
     }
 
-    /// Updates the sizes, the leases, the sorted index and the history, after `version` has replaced `old` in the table of newest versions.
+    /// Updates the sizes, the leases, the sorted index and the history, after `version` has
+    /// replaced `old` in the table of newest versions.
     pub(super) fn update_indexes(&mut self, hash: KeyHash, old: Option<Version>, version: Version) {
         if let Some(changes) = &mut self.changes {
             changes.push(old.as_ref(), &version);
@@ -100,7 +108,8 @@ impl Store {
         }
     }
 
-    /// Moves the replaced version `old` to the history. If `new` is given, also puts it in the place of `old` in the sorted index.
+    /// Moves the replaced version `old` to the history. If `new` is given, also puts it in the
+    /// place of `old` in the sorted index.
     fn move_to_history(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
         self.sizes.subtract(&old);
         // A tombstone was already counted as history when its event was added.
@@ -109,10 +118,14 @@ impl Store {
         }
 
         let entry = self.older.entry(hash, old.key());
-        let last_hint =
-            if let Entry::Occupied(occupied) = &entry { occupied.get().position_hint() } else { PositionHint::default() };
+        let last_hint = if let Entry::Occupied(occupied) = &entry {
+            occupied.get().position_hint()
+        } else {
+            PositionHint::default()
+        };
         let replacement = self.sorted_index.get_mut().zip(new);
-        let hint = replacement.map_or(last_hint, |(order, new)| order.replace(&old, new, last_hint));
+        let hint =
+            replacement.map_or(last_hint, |(order, new)| order.replace(&old, new, last_hint));
         match entry {
             Entry::Occupied(older) => older.into_mut().push(old, hint),
             Entry::Vacant(vacant) => drop(vacant.insert(OlderVersions::One(old, hint))),

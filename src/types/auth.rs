@@ -1,4 +1,5 @@
-//! Defines users, roles and changes to them, as stored in the log and in snapshots. The protobuf field numbers are part of the on-disk format and must not change.
+//! Defines users, roles and changes to them, as stored in the log and in snapshots. The protobuf
+//! field numbers are part of the on-disk format and must not change.
 
 use std::fmt;
 
@@ -12,7 +13,8 @@ use crate::proto::etcdserverpb as pb;
 /// The maximum size of an encoded [`AuthChange`].
 pub const MAX_AUTH_CHANGE_BYTES: usize = 16 << 10;
 
-/// Identifies a user together with their current password. A password change assigns a new id, and ids are never reused.
+/// Identifies a user together with their current password. A password change assigns a new id, and
+/// ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UserId(pub u64);
 
@@ -67,7 +69,8 @@ pub struct AuthRole {
     pub permissions: Vec<Permission>,
 }
 
-/// One part of the access control state in a snapshot. Users and roles may be spread over several parts. All other fields are repeated in every part.
+/// One part of the access control state in a snapshot. Users and roles may be spread over several
+/// parts. All other fields are repeated in every part.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub struct AuthSnapshotPart {
@@ -104,7 +107,8 @@ pub enum AuthChange {
     /// Disables access control, and discards the key that signs tokens.
     #[prost(message, tag = "2")]
     Disable(()),
-    /// Sets the key that signs tokens if there is none, such as after a restore. This change requires no permission.
+    /// Sets the key that signs tokens if there is none, such as after a restore. This change
+    /// requires no permission.
     #[prost(bytes = "bytes", tag = "3")]
     SetTokenKey(Bytes),
     /// Adds a user without roles.
@@ -144,13 +148,15 @@ struct AuthChangeMessage {
 }
 
 impl AuthChange {
-    /// Decodes a change. The result is a copy, so it does not keep alive the log entry that contains `bytes`.
+    /// Decodes a change. The result is a copy, so it does not keep alive the log entry that
+    /// contains `bytes`.
     pub(super) fn decode(bytes: &[u8]) -> Option<AuthChange> {
         AuthChangeMessage::decode(bytes).ok()?.change
     }
 }
 
-/// Implements `Debug` without the fields, so that no log or panic shows a password, a hash or a key.
+/// Implements `Debug` without the fields, so that no log or panic shows a password, a hash or a
+/// key.
 macro_rules! hide_fields {
     ($($name:ty),+) => {
         $(impl fmt::Debug for $name {

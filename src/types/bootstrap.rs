@@ -1,11 +1,14 @@
-//! Defines the durable state of the single-decree Paxos with which servers agree on the id and the first log entry of a new cluster. `replica/lifecycle/membership/join/bootstrap_paxos.rs` explains the protocol.
+//! Defines the durable state of the single-decree Paxos with which servers agree on the id and the
+//! first log entry of a new cluster. `replica/lifecycle/membership/join/bootstrap_paxos.rs`
+//! explains the protocol.
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::Configuration;
 
-/// A Paxos ballot number: one attempt to choose a new cluster's first log entry. The default value is lower than all real ballots.
+/// A Paxos ballot number: one attempt to choose a new cluster's first log entry. The default value
+/// is lower than all real ballots.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct PaxosBallot {
     /// The number of the attempt, starting at 1.
@@ -16,7 +19,8 @@ pub struct PaxosBallot {
     pub node: u64,
 }
 
-/// The value that Paxos chooses: the id and the first log entry of a new cluster. The field numbers are part of the on-disk format.
+/// The value that Paxos chooses: the id and the first log entry of a new cluster. The field numbers
+/// are part of the on-disk format.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClusterProposal {
     /// The id of the proposed cluster. Every proposal has a different one.
@@ -33,7 +37,8 @@ pub struct ClusterProposal {
     pub state: Option<RestoredState>,
 }
 
-/// Identifies the content of a restored store. Two restores of the same backup differ if they keep different amounts of history.
+/// Identifies the content of a restored store. Two restores of the same backup differ if they keep
+/// different amounts of history.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct RestoredState {
     /// The hash of the revision, keys, history, leases and users.
@@ -47,10 +52,12 @@ pub struct RestoredState {
     pub format: u32,
 }
 
-/// The durable state of a Paxos acceptor while a cluster is bootstrapped. The field numbers are part of the on-disk format.
+/// The durable state of a Paxos acceptor while a cluster is bootstrapped. The field numbers are
+/// part of the on-disk format.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct AcceptorState {
-    /// The highest ballot for which the server has made a Paxos promise. It rejects proposals in lower ballots.
+    /// The highest ballot for which the server has made a Paxos promise. It rejects proposals in
+    /// lower ballots.
     #[prost(message, required, tag = "1")]
     pub promised: PaxosBallot,
     /// The last ballot in which the server has accepted a proposal.
@@ -90,7 +97,9 @@ impl AcceptorState {
     pub fn is_valid(&self) -> bool {
         let is_valid_entry = |entry: &ClusterProposal| {
             let has_only_voters = |proposed: Configuration| {
-                proposed.voters.iter().eq(proposed.members.keys()) && !proposed.voters.is_empty() && !proposed.is_joint()
+                proposed.voters.iter().eq(proposed.members.keys())
+                    && !proposed.voters.is_empty()
+                    && !proposed.is_joint()
             };
             entry.cluster != 0
                 && (entry.origin != 0) == entry.state.is_some()

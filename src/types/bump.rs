@@ -1,10 +1,19 @@
-//! Chooses the revision at which a cluster continues after a restore from a backup or a forced recovery.
+//! Chooses the revision at which a cluster continues after a restore from a backup or a forced
+//! recovery.
 //!
-//! Clients may have seen revisions that the new cluster has lost, and there is no way to know how many. If the cluster reused one of them, an outdated compare could succeed, a lock's fencing revision could go backwards, and a watch could miss events. Adding a fixed amount is not enough, because two restores of the same backup would continue at the same revision. The new revision is therefore derived from the wall clock, at a rate above any cluster's average write rate.
+//! Clients may have seen revisions that the new cluster has lost, and there is no way to know how
+//! many. If the cluster reused one of them, an outdated compare could succeed, a lock's fencing
+//! revision could go backwards, and a watch could miss events. Adding a fixed amount is not enough,
+//! because two restores of the same backup would continue at the same revision. The new revision is
+//! therefore derived from the wall clock, at a rate above any cluster's average write rate.
 //!
-//! Neither the new revision nor the one before it has events. The compacted revision is set to the earlier of the two. A store cannot distinguish a compacted revision without events from one whose delete events it has discarded, so compacting at the new revision would cancel the watch of a client that lists the keys and then watches from the revision of that list.
+//! Neither the new revision nor the one before it has events. The compacted revision is set to the
+//! earlier of the two. A store cannot distinguish a compacted revision without events from one
+//! whose delete events it has discarded, so compacting at the new revision would cancel the watch
+//! of a client that lists the keys and then watches from the revision of that list.
 //!
-//! The clock-derived revision stays below [`MAX_BUMPED_REVISION`] (47 bits) until 2070. Until 2057 it has at most 14 digits, which is all that Lua prints exactly.
+//! The clock-derived revision stays below [`MAX_BUMPED_REVISION`] (47 bits) until 2070. Until 2057
+//! it has at most 14 digits, which is all that Lua prints exactly.
 
 use super::{MAX_BUMPED_REVISION, Revision};
 
@@ -12,13 +21,16 @@ use super::{MAX_BUMPED_REVISION, Revision};
 const EPOCH_MS: u64 = 1_767_225_600_000;
 /// The number of revisions by which the clock-derived revision grows per millisecond.
 const REVISIONS_PER_MS: u64 = 100;
-/// The minimum increase if the store's revision is already ahead of the clock-derived one. It covers a day at 11,000 writes per second.
+/// The minimum increase if the store's revision is already ahead of the clock-derived one. It
+/// covers a day at 11,000 writes per second.
 const FALLBACK_INCREASE: u64 = 1_000_000_000;
 
-/// A request to raise the store's revision above any that clients may have seen. This also discards the history.
+/// A request to raise the store's revision above any that clients may have seen. This also discards
+/// the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RevisionBump {
-    /// The minimum increase of the revision, from `--bump-revision`. 0 keeps the revision and the history.
+    /// The minimum increase of the revision, from `--bump-revision`. 0 keeps the revision and the
+    /// history.
     pub min_increase: u64,
     /// The wall clock, in Unix milliseconds.
     pub unix_ms: u64,
@@ -33,7 +45,8 @@ pub enum BumpError {
     /// The revision is near its limit already.
     #[error("revision {0} is too high to be raised; keep it with --bump-revision=0")]
     RevisionTooHigh(Revision),
-    /// The requested minimum increase (first field) exceeds the largest possible one (second field).
+    /// The requested minimum increase (first field) exceeds the largest possible one (second
+    /// field).
     #[error("--bump-revision {0} is too large; give at most {1}")]
     IncreaseTooLarge(u64, u64),
 }
@@ -41,10 +54,12 @@ pub enum BumpError {
 impl RevisionBump {
     /// Keeps the revision and the history.
     pub const NONE: RevisionBump = RevisionBump { min_increase: 0, unix_ms: 0 };
-    /// The minimum increase if the operator specifies none. The new revision then depends only on the clock.
+    /// The minimum increase if the operator specifies none. The new revision then depends only on
+    /// the clock.
     pub const DEFAULT_MIN_INCREASE: u64 = 1;
 
-    /// Returns a bump to the clock-derived revision, or [`RevisionBump::NONE`] if `revision` is not far enough below that.
+    /// Returns a bump to the clock-derived revision, or [`RevisionBump::NONE`] if `revision` is not
+    /// far enough below that.
     #[must_use]
     pub fn to_clock(revision: Revision, unix_ms: u64) -> RevisionBump {
         let bump = RevisionBump { min_increase: RevisionBump::DEFAULT_MIN_INCREASE, unix_ms };
@@ -57,7 +72,8 @@ impl RevisionBump {
         revision.prev()
     }
 
-    /// Returns true if a bump to the clock-derived revision would put the compacted revision above `revision`, the store's last write.
+    /// Returns true if a bump to the clock-derived revision would put the compacted revision above
+    /// `revision`, the store's last write.
     fn is_clock_ahead_of(self, revision: Revision) -> bool {
         RevisionBump::compacted_at(Revision(clock_revision(self.unix_ms))) > revision
     }
@@ -77,7 +93,8 @@ impl RevisionBump {
             return Err(BumpError::ClockTooFarAhead);
         }
 
-        // If the clock is behind the revision, add a fixed amount plus the clock's low digits, so that two restores of the same backup still get different revisions.
+        // If the clock is behind the revision, add a fixed amount plus the clock's low digits, so
+        // that two restores of the same backup still get different revisions.
         let start = if self.is_clock_ahead_of(revision) {
             clock_revision
         } else {
@@ -87,7 +104,8 @@ impl RevisionBump {
             return Err(BumpError::RevisionTooHigh(revision));
         };
 
-        // If `start` does not satisfy the minimum increase, add that increase to `start`. Adding it to `revision` would give every restore of the same backup the same result.
+        // If `start` does not satisfy the minimum increase, add that increase to `start`. Adding it
+        // to `revision` would give every restore of the same backup the same result.
         if min_increase <= start - revision.0 {
             Ok(Revision(start))
         } else if min_increase <= max_increase {
@@ -119,14 +137,18 @@ mod tests {
     fn the_clock_gives_the_revision() {
         assert_eq!(bumped(800, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS), Ok(CLOCK_REVISION));
         assert_eq!(bumped(800, 1_000_000_000, NOW_MS + 1), Ok(CLOCK_REVISION + 100));
-        assert_eq!(bumped(CLOCK_REVISION - 2, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS), Ok(CLOCK_REVISION));
+        assert_eq!(
+            bumped(CLOCK_REVISION - 2, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS),
+            Ok(CLOCK_REVISION)
+        );
         assert_eq!(bumped(800, 0, u64::MAX), Ok(800));
     }
 
     #[test]
     fn the_compacted_revision_is_never_that_of_a_write() {
         for revision in CLOCK_REVISION - 3..CLOCK_REVISION + 3 {
-            let raised = Revision(bumped(revision, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS).unwrap());
+            let raised =
+                Revision(bumped(revision, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS).unwrap());
             assert!(RevisionBump::compacted_at(raised).0 > revision, "{revision}");
         }
     }
@@ -138,20 +160,27 @@ mod tests {
             (CLOCK_REVISION + 5, NOW_MS, CLOCK_REVISION + 5),
             (1_000_000_800, 0, 1_000_000_800),
         ] {
-            let raised = RevisionBump::to_clock(Revision(revision), unix_ms).apply(Revision(revision));
+            let raised =
+                RevisionBump::to_clock(Revision(revision), unix_ms).apply(Revision(revision));
             assert_eq!(raised, Ok(Revision(expected)));
         }
     }
 
     #[test]
     fn a_later_attempt_continues_above_the_writes_of_an_earlier_one() {
-        let revisions = [0, 800, CLOCK_REVISION - 5_000, CLOCK_REVISION + 500_000, 10 * CLOCK_REVISION];
+        let revisions =
+            [0, 800, CLOCK_REVISION - 5_000, CLOCK_REVISION + 500_000, 10 * CLOCK_REVISION];
         for revision in revisions {
-            for min_increase in [RevisionBump::DEFAULT_MIN_INCREASE, 1_000_000_000, 10 * CLOCK_REVISION] {
+            for min_increase in
+                [RevisionBump::DEFAULT_MIN_INCREASE, 1_000_000_000, 10 * CLOCK_REVISION]
+            {
                 for unix_ms in [0, NOW_MS] {
                     let first = bumped(revision, min_increase, unix_ms).unwrap();
                     let second = bumped(revision, min_increase, unix_ms + 1_000).unwrap();
-                    assert!(first >= revision + min_increase, "{revision} {min_increase} {unix_ms}");
+                    assert!(
+                        first >= revision + min_increase,
+                        "{revision} {min_increase} {unix_ms}"
+                    );
                     assert_eq!(second, first + 100_000, "{revision} {min_increase} {unix_ms}");
                 }
             }
@@ -161,7 +190,8 @@ mod tests {
     #[test]
     fn a_clock_that_is_behind_adds_at_least_a_billion() {
         assert_eq!(bumped(800, RevisionBump::DEFAULT_MIN_INCREASE, 0), Ok(1_000_000_800));
-        let rise = bumped(CLOCK_REVISION, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS).unwrap() - CLOCK_REVISION;
+        let rise = bumped(CLOCK_REVISION, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS).unwrap()
+            - CLOCK_REVISION;
         assert!((FALLBACK_INCREASE..2 * FALLBACK_INCREASE).contains(&rise), "{rise}");
     }
 
@@ -173,6 +203,9 @@ mod tests {
         assert_eq!(bumped(800, 1, u64::MAX), Err(BumpError::ClockTooFarAhead));
         assert_eq!(bumped(max, 1, NOW_MS), Err(BumpError::RevisionTooHigh(Revision(max))));
         assert_eq!(bumped(800, max - CLOCK_REVISION, NOW_MS), Ok(max));
-        assert_eq!(bumped(800, u64::MAX, NOW_MS), Err(BumpError::IncreaseTooLarge(u64::MAX, max - CLOCK_REVISION)));
+        assert_eq!(
+            bumped(800, u64::MAX, NOW_MS),
+            Err(BumpError::IncreaseTooLarge(u64::MAX, max - CLOCK_REVISION))
+        );
     }
 }

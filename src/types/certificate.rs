@@ -1,4 +1,5 @@
-//! Defines warnings about a member's TLS certificates: problems that do not stop the running member.
+//! Defines warnings about a member's TLS certificates: problems that do not stop the running
+//! member.
 
 use jiff::Timestamp;
 use prost::Message;

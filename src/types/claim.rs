@@ -1,6 +1,9 @@
-//! Defines lock claims, as stored in the log and in snapshots. A claim records that a `Lock` or `Campaign` call relies on a key, so that cancelling one call does not delete a key that its retry still needs. `store/lease/lock_claims.rs` explains the protocol.
+//! Defines lock claims, as stored in the log and in snapshots. A claim records that a `Lock` or
+//! `Campaign` call relies on a key, so that cancelling one call does not delete a key that its
+//! retry still needs. `store/lease/lock_claims.rs` explains the protocol.
 //!
-//! The protobuf field numbers and the transaction that a claim expands to are part of the on-disk format and must not change.
+//! The protobuf field numbers and the transaction that a claim expands to are part of the on-disk
+//! format and must not change.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,7 +12,8 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-/// Creates the key with which a client queues for a lock or an election, unless it exists, and records the call that relies on that key.
+/// Creates the key with which a client queues for a lock or an election, unless it exists, and
+/// records the call that relies on that key.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LockClaim {
     /// The key that represents the client in the queue of the lock or election.
@@ -24,10 +28,12 @@ pub struct LockClaim {
     /// The unique id of the call that makes the claim.
     #[prost(uint64, tag = "4")]
     pub id: u64,
-    /// The store's claim epoch when the member proposed the claim. The claim is ignored if a withdrawal has raised the epoch since.
+    /// The store's claim epoch when the member proposed the claim. The claim is ignored if a
+    /// withdrawal has raised the epoch since.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
-    /// The id of an earlier claim on the key whose call already holds the lock. If the key has that claim, withdrawals no longer delete the key.
+    /// The id of an earlier claim on the key whose call already holds the lock. If the key has that
+    /// claim, withdrawals no longer delete the key.
     #[prost(uint64, optional, tag = "6")]
     pub granted: Option<u64>,
 }
@@ -41,7 +47,8 @@ pub struct ClaimWithdrawal {
     /// The id of the claim.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// Raises the store's claim epoch to at least this number, so that a claim that is still in flight is ignored when it arrives.
+    /// Raises the store's claim epoch to at least this number, so that a claim that is still in
+    /// flight is ignored when it arrives.
     #[prost(uint64, tag = "3")]
     pub min_epoch: u64,
 }

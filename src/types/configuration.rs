@@ -4,9 +4,11 @@
 //! every decision needs a majority of `voters` and a majority of `outgoing`. Learners receive the
 //! log and do not vote.
 //!
-//! The configuration also records the ids of removed members. The leader rejects a server with such an id, and notifies it of its removal.
+//! The configuration also records the ids of removed members. The leader rejects a server with such
+//! an id, and notifies it of its removal.
 //!
-//! Only the last 256 removed ids are kept. A server with an older id can join again, but only as a learner.
+//! Only the last 256 removed ids are kept. A server with an older id can join again, but only as a
+//! learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use thiserror::Error;
 
-use super::{MemberChangeKind, EntryBuilder, EntryKind, MemberChange, NodeId, MemberList, MemberEntry};
+use super::{
+    EntryBuilder, EntryKind, MemberChange, MemberChangeKind, MemberEntry, MemberList, NodeId,
+};
 
 /// The maximum number of members, including learners.
 const MAX_MEMBERS: usize = 64;
@@ -29,7 +33,8 @@ const MAX_MEMBER_LIST_BYTES: usize = 1 << 20;
 /// The name and addresses of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClusterMember {
-    /// The human-readable name. A replacement may have the same name as the dead member that it replaces.
+    /// The human-readable name. A replacement may have the same name as the dead member that it
+    /// replaces.
     pub name: String,
     /// `host:port` for peers. A DNS name is resolved at each dial.
     pub peer_addr: String,
@@ -57,9 +62,11 @@ pub struct Configuration {
     pub learners: BTreeSet<NodeId>,
     /// The members by id: exactly the ids of the three sets.
     pub members: BTreeMap<NodeId, ClusterMember>,
-    /// The ids of the most recently removed members, oldest first. In a joint configuration, `outgoing` may still contain them.
+    /// The ids of the most recently removed members, oldest first. In a joint configuration,
+    /// `outgoing` may still contain them.
     pub removed: Vec<NodeId>,
-    /// The member list of etcd's API: member ids, URLs, and members that were added but have not started. Raft does not use it.
+    /// The member list of etcd's API: member ids, URLs, and members that were added but have not
+    /// started. Raft does not use it.
     pub member_list: MemberList,
 }
 
@@ -88,13 +95,15 @@ const OUTGOING: u8 = 2;
 const LEARNER: u8 = 4;
 
 impl Configuration {
-    /// Returns the peer addresses of all members, including those that `MemberAdd` has reserved but that have not started.
+    /// Returns the peer addresses of all members, including those that `MemberAdd` has reserved but
+    /// that have not started.
     pub fn peer_addrs(&self) -> impl Iterator<Item = String> {
         let members = self.members.values().map(|member| member.peer_addr.clone());
         members.chain(self.member_list.entries.iter().flat_map(MemberEntry::addrs))
     }
 
-    /// Returns whether any member has the peer address `addr`. The result is also true for an address in a member's peer URLs.
+    /// Returns whether any member has the peer address `addr`. The result is also true for an
+    /// address in a member's peer URLs.
     #[must_use]
     pub fn has_member_at(&self, addr: &str) -> bool {
         self.members.keys().any(|id| !self.is_member_at_other_addr(*id, addr))
@@ -137,7 +146,8 @@ impl Configuration {
         self.learners.insert(id);
     }
 
-    /// Removes a member permanently, and records both its node id and its etcd member id as removed.
+    /// Removes a member permanently, and records both its node id and its etcd member id as
+    /// removed.
     pub fn remove(&mut self, id: NodeId) {
         self.voters.remove(&id);
         self.learners.remove(&id);
@@ -147,7 +157,8 @@ impl Configuration {
         }
     }
 
-    /// Removes the member list entry with this etcd member id, if there is one, and records the id as removed so that it is not reused.
+    /// Removes the member list entry with this etcd member id, if there is one, and records the id
+    /// as removed so that it is not reused.
     pub fn retire_member_id(&mut self, id: u64) {
         self.member_list.entries.retain(|entry| entry.id != id);
         self.removed.retain(|removed| removed.0 != id);
@@ -162,7 +173,8 @@ impl Configuration {
         nodes.find(|node| self.member_list.member_id(*node) == id)
     }
 
-    /// Returns whether a change requested through etcd's member API has taken effect in this configuration.
+    /// Returns whether a change requested through etcd's member API has taken effect in this
+    /// configuration.
     #[must_use]
     pub fn reflects_change(&self, change: &MemberChange) -> bool {
         let entry = self.member_list.entries.iter().find(|entry| entry.id == change.id);
@@ -173,7 +185,9 @@ impl Configuration {
                 MemberChangeKind::AddVoter | MemberChangeKind::AddLearner => {
                     entry.is_some() || node.is_some() || is_retired
                 }
-                MemberChangeKind::Update => entry.is_some_and(|entry| entry.peer_urls == change.peer_urls),
+                MemberChangeKind::Update => {
+                    entry.is_some_and(|entry| entry.peer_urls == change.peer_urls)
+                }
                 MemberChangeKind::Promote => node.is_some_and(|node| self.voters.contains(&node)),
                 MemberChangeKind::Remove => is_retired,
             }
@@ -192,7 +206,8 @@ impl Configuration {
 
     /// Appends the encoded configuration to `out`:
     ///
-    /// 1. the number of members, then each member's id, role bits, name, peer address and client address
+    /// 1. the number of members, then each member's id, role bits, name, peer address and client
+    ///    address
     /// 2. the number of removed ids, then those ids
     /// 3. the length-prefixed member list, unless it is empty
     pub fn encode(&self, out: &mut BytesMut) {
@@ -273,8 +288,9 @@ impl Configuration {
         if bytes.len() > MAX_MEMBER_LIST_BYTES {
             return Err(ConfigurationError::Limit);
         } else if bytes.has_remaining() {
-            let member_list =
-                MemberList::decode_length_delimited(&mut bytes).ok().filter(|list| !list.is_empty());
+            let member_list = MemberList::decode_length_delimited(&mut bytes)
+                .ok()
+                .filter(|list| !list.is_empty());
             configuration.member_list = member_list.ok_or(ConfigurationError::MemberList)?;
         }
 
@@ -326,8 +342,11 @@ mod tests {
 
     #[test]
     fn removed_ids_are_kept_up_to_a_limit() {
-        let member =
-            ClusterMember { name: "n".to_owned(), peer_addr: String::new(), rpc_addr: String::new() };
+        let member = ClusterMember {
+            name: "n".to_owned(),
+            peer_addr: String::new(),
+            rpc_addr: String::new(),
+        };
         let mut configuration = Configuration::default();
         for id in 0..=MAX_REMOVED as u64 {
             configuration.members.insert(NodeId(id), member.clone());

@@ -26,7 +26,8 @@ pub const HEADER_BYTES: usize = 32;
 /// The maximum size of a record from a peer or a disk, including its header.
 pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 
-/// The maximum overhead of an entry in the log on disk. Each write has one block header, and may contain just one entry.
+/// The maximum overhead of an entry in the log on disk. Each write has one block header, and may
+/// contain just one entry.
 pub const LOG_HEADER_BYTES: usize = 40;
 
 /// The content of an entry's body.
@@ -102,7 +103,8 @@ impl EntryBuilder {
         EntryBuilder { kind, count: 0, record }
     }
 
-    /// Returns the buffer to append the body to. Callers must not change the bytes that it already contains.
+    /// Returns the buffer to append the body to. Callers must not change the bytes that it already
+    /// contains.
     pub(super) fn body_mut(&mut self) -> &mut BytesMut {
         &mut self.record
     }
@@ -229,7 +231,8 @@ impl Entry {
         &self.record
     }
 
-    /// Feeds the whole record into `checksum`. The result is derived from the record's own CRC, which is faster than hashing the bytes again for records above a few KiB.
+    /// Feeds the whole record into `checksum`. The result is derived from the record's own CRC,
+    /// which is faster than hashing the bytes again for records above a few KiB.
     pub fn extend_checksum(&self, checksum: &mut crc32fast::Hasher) {
         let covered_bytes = self.record.len() as u64 - 4;
         checksum.update(&self.record[..4]);

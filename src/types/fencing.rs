@@ -1,4 +1,6 @@
-//! Defines the handshake data with which a cluster that was created by a forced recovery fences the members of the cluster that it replaced. `replica/lifecycle/membership/fencing.rs` explains the protocol.
+//! Defines the handshake data with which a cluster that was created by a forced recovery fences the
+//! members of the cluster that it replaced. `replica/lifecycle/membership/fencing.rs` explains the
+//! protocol.
 
 use super::{ClusterId, NodeId, PredecessorLog};
 

@@ -1,4 +1,6 @@
-//! Defines the messages with which members compare hashes of their stores, and with which a server with corrupt data asks to rebuild it from the cluster. `replica/apply/comparison.rs` and `replica/lifecycle/membership/healing.rs` explain the protocols.
+//! Defines the messages with which members compare hashes of their stores, and with which a server
+//! with corrupt data asks to rebuild it from the cluster. `replica/apply/comparison.rs` and
+//! `replica/lifecycle/membership/healing.rs` explain the protocols.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};
@@ -29,16 +31,19 @@ pub struct HealRequest {
     /// The free space on the disk that holds the corrupt files.
     #[prost(uint64, tag = "6")]
     pub free_bytes: u64,
-    /// The cluster id in the corrupt data directory, if it is still readable. 0 if the server never joined a cluster.
+    /// The cluster id in the corrupt data directory, if it is still readable. 0 if the server never
+    /// joined a cluster.
     #[prost(fixed64, optional, tag = "7")]
     pub cluster: Option<u64>,
     /// The node id in the corrupt data directory, if it is still readable.
     #[prost(fixed64, optional, tag = "8")]
     pub old_node: Option<u64>,
-    /// The configuration in the corrupt directory lists the server at `peer_addr`, so the directory is not a copy from another address.
+    /// The configuration in the corrupt directory lists the server at `peer_addr`, so the directory
+    /// is not a copy from another address.
     #[prost(bool, tag = "9")]
     pub is_at_listed_addr: bool,
-    /// The configuration in the corrupt directory lists the server at another address. This and `is_at_listed_addr` are both false if the listed address is unknown.
+    /// The configuration in the corrupt directory lists the server at another address. This and
+    /// `is_at_listed_addr` are both false if the listed address is unknown.
     #[prost(bool, tag = "10")]
     pub is_at_other_addr: bool,
 }
@@ -108,9 +113,11 @@ pub struct HashCheckOutcome {
 pub enum CorruptionAlarm {
     /// No alarm is raised.
     None = 0,
-    /// A member has found corruption in its own store, and the remaining members are not a majority.
+    /// A member has found corruption in its own store, and the remaining members are not a
+    /// majority.
     ChecksumMismatch = 1,
-    /// The stores have different hashes although no corruption was found in them, and no hash has a majority.
+    /// The stores have different hashes although no corruption was found in them, and no hash has a
+    /// majority.
     NoMajorityHash = 2,
 }
 

@@ -22,7 +22,8 @@ pub struct Index(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
 
-/// The version of the rules by which log entries are applied to the store. All members of a cluster must support it, and it only increases.
+/// The version of the rules by which log entries are applied to the store. All members of a cluster
+/// must support it, and it only increases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoreFormat(pub u8);
 
@@ -32,7 +33,8 @@ impl StoreFormat {
     pub const FIRST: StoreFormat = StoreFormat(0);
     /// Adds key versions, transactions and compaction.
     pub const VERSIONED: StoreFormat = StoreFormat(1);
-    /// Limits the work that applying a transaction may take. A range may also start at a key of any length.
+    /// Limits the work that applying a transaction may take. A range may also start at a key of any
+    /// length.
     pub const METERED_TXNS: StoreFormat = StoreFormat(2);
     /// Adds leases.
     pub const LEASES: StoreFormat = StoreFormat(2);
@@ -44,19 +46,24 @@ impl StoreFormat {
     pub const LARGE_TXNS: StoreFormat = StoreFormat(3);
     /// Limits the number of bytes that a transaction may compare to sort results by value.
     pub const METERED_SORTS: StoreFormat = StoreFormat(4);
-    /// Adds prefix quotas and lease owners. Snapshots contain both, and also a summary of the compacted deletes.
+    /// Adds prefix quotas and lease owners. Snapshots contain both, and also a summary of the
+    /// compacted deletes.
     pub const QUOTAS: StoreFormat = StoreFormat(5);
     /// Allows a nested transaction to delete a key that an earlier nested transaction has put.
     pub const PUT_THEN_DELETE: StoreFormat = StoreFormat(5);
-    /// The oldest format in which a member serves clients. Earlier ones are only replayed from stored data.
+    /// The oldest format in which a member serves clients. Earlier ones are only replayed from
+    /// stored data.
     pub const OLDEST_SERVED: StoreFormat = StoreFormat(3);
-    /// The format to which a leader upgrades the cluster automatically. The previous release supports it, so a rollback stays possible. Later formats are only used once the operator finalizes the upgrade.
+    /// The format to which a leader upgrades the cluster automatically. The previous release
+    /// supports it, so a rollback stays possible. Later formats are only used once the operator
+    /// finalizes the upgrade.
     pub const AUTOMATIC: StoreFormat = StoreFormat(5);
     /// The latest format that this release supports. It adds no feature yet.
     pub const LATEST: StoreFormat = StoreFormat(6);
 }
 
-/// The highest revision at which a cluster may continue after a restore or a forced recovery. Revisions have 48 bits, and the upper half of that range is reserved for later writes.
+/// The highest revision at which a cluster may continue after a restore or a forced recovery.
+/// Revisions have 48 bits, and the upper half of that range is reserved for later writes.
 pub const MAX_BUMPED_REVISION: u64 = 1 << 47;
 
 impl Revision {

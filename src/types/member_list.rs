@@ -1,12 +1,17 @@
-//! Defines the member list of etcd's API, which is part of the cluster's configuration: member ids, URLs, and reservations for members that were added but have not started.
+//! Defines the member list of etcd's API, which is part of the cluster's configuration: member ids,
+//! URLs, and reservations for members that were added but have not started.
 //!
 //! ```text
 //!   MemberAdd ──> reserved ── the first server with its URL joins ──> in use ── MemberRemove ──> gone
 //! ```
 //!
-//! A member id is separate from the node id, which is the random id of a data directory. An operator can therefore refer to a member before its server exists, and an empty disk never inherits a vote. A member needs no entry in the list as long as its member id equals its node id and its URLs can be derived from its addresses.
+//! A member id is separate from the node id, which is the random id of a data directory. An
+//! operator can therefore refer to a member before its server exists, and an empty disk never
+//! inherits a vote. A member needs no entry in the list as long as its member id equals its node id
+//! and its URLs can be derived from its addresses.
 //!
-//! A reservation can be used only once, and has no vote. Its server joins as a learner like any other, so `MemberAdd` can never make the cluster lose its quorum.
+//! A reservation can be used only once, and has no vote. Its server joins as a learner like any
+//! other, so `MemberAdd` can never make the cluster lose its quorum.
 
 use std::net::SocketAddr;
 
@@ -18,21 +23,27 @@ use super::NodeId;
 pub const MAX_URLS: usize = 16;
 /// The longest URL without its scheme, in bytes.
 const MAX_ADDRESS_BYTES: usize = 248;
-/// The maximum length of [`MemberList::removed_by_api`], and also of [`MemberList::banned_addrs`]. The oldest items are dropped first.
+/// The maximum length of [`MemberList::removed_by_api`], and also of [`MemberList::banned_addrs`].
+/// The oldest items are dropped first.
 const MAX_REMOVED_BY_API: usize = 256;
 /// The maximum length of [`MemberList::predecessors`]. The oldest items are dropped first.
 const MAX_PREDECESSORS: usize = 8;
 
-/// The member entries of etcd's API, and the servers that must not rejoin the cluster. The field numbers are part of the on-disk format.
+/// The member entries of etcd's API, and the servers that must not rejoin the cluster. The field
+/// numbers are part of the on-disk format.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct MemberList {
-    /// The reservations for future members, and the entries of those members whose id or URLs differ from the defaults.
+    /// The reservations for future members, and the entries of those members whose id or URLs
+    /// differ from the defaults.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<MemberEntry>,
-    /// The ids of the nodes that `MemberRemove` has removed, oldest first. Nodes that were removed for being unreachable appear with their bits inverted; see [`MemberList::record_timeout_removal`].
+    /// The ids of the nodes that `MemberRemove` has removed, oldest first. Nodes that were removed
+    /// for being unreachable appear with their bits inverted; see
+    /// [`MemberList::record_timeout_removal`].
     #[prost(fixed64, repeated, tag = "2")]
     pub removed_by_api: Vec<u64>,
-    /// The peer addresses of servers that were still running when `MemberRemove` removed them. No server may join from these until `MemberAdd` names them again.
+    /// The peer addresses of servers that were still running when `MemberRemove` removed them. No
+    /// server may join from these until `MemberAdd` names them again.
     #[prost(string, repeated, tag = "3")]
     pub banned_addrs: Vec<String>,
     /// The hash of the backup that the cluster was restored from, or 0.
@@ -43,7 +54,8 @@ pub struct MemberList {
     pub predecessors: Vec<PredecessorLog>,
 }
 
-/// Identifies the member, and the position in its log, from which a forced recovery created a new cluster.
+/// Identifies the member, and the position in its log, from which a forced recovery created a new
+/// cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
 pub struct PredecessorLog {
     /// The id of the replaced cluster.
@@ -112,13 +124,15 @@ pub struct PeerInfo {
     /// The server's URLs for clients.
     #[prost(string, repeated, tag = "2")]
     pub client_urls: Vec<String>,
-    /// After `MemberRemove`, the server stays out of the cluster instead of rejoining automatically.
+    /// After `MemberRemove`, the server stays out of the cluster instead of rejoining
+    /// automatically.
     #[prost(bool, tag = "3")]
     pub is_managed: bool,
     /// The server is shutting down, so a leader should not transfer leadership to it.
     #[prost(bool, tag = "4")]
     pub is_draining: bool,
-    /// The memory that a running snapshot or backup pins on the server. The leader compacts more history to make up for it.
+    /// The memory that a running snapshot or backup pins on the server. The leader compacts more
+    /// history to make up for it.
     #[prost(uint64, tag = "5")]
     pub pinned_bytes: u64,
     /// Identifies the server's release. Each release increases this number.
@@ -133,21 +147,25 @@ pub struct PeerInfo {
     /// The server has a leader priority, is ready to serve, and its disk is not slow.
     #[prost(bool, tag = "9")]
     pub wants_leadership: bool,
-    /// The server asks the other members to pause puts until a snapshot has freed its memory or disk.
+    /// The server asks the other members to pause puts until a snapshot has freed its memory or
+    /// disk.
     #[prost(bool, tag = "10")]
     pub pauses_puts: bool,
     /// The server's setting `election-timeout`.
     #[prost(uint64, optional, tag = "11")]
     pub election_timeout_ms: Option<u64>,
-    /// The server has restarted automatically after it was removed for being unreachable. It must not replace another member that now has its name.
+    /// The server has restarted automatically after it was removed for being unreachable. It must
+    /// not replace another member that now has its name.
     #[prost(bool, tag = "12")]
     pub is_rejoining: bool,
-    /// The node ids of servers that this server does not expect in the cluster, and therefore rejects as its leader.
+    /// The node ids of servers that this server does not expect in the cluster, and therefore
+    /// rejects as its leader.
     #[prost(fixed64, repeated, tag = "13")]
     pub rejected_leaders: Vec<u64>,
 }
 
-/// A request through etcd's API to add, update, promote or remove a member. It is safe to send again.
+/// A request through etcd's API to add, update, promote or remove a member. It is safe to send
+/// again.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct MemberChange {
     /// The operation to perform.
@@ -183,7 +201,8 @@ pub enum MemberChangeKind {
     Remove = 4,
 }
 
-/// The reason why a [`MemberChange`] is rejected. The messages are identical to etcd's, because tools match on them.
+/// The reason why a [`MemberChange`] is rejected. The messages are identical to etcd's, because
+/// tools match on them.
 #[derive(
     Clone,
     Copy,
@@ -258,7 +277,8 @@ impl MemberList {
         self.entries.iter().filter(|entry| entry.node == 0)
     }
 
-    /// Returns the entry with this member id. If there is none, `id` must be a node id, and an entry is created for that node.
+    /// Returns the entry with this member id. If there is none, `id` must be a node id, and an
+    /// entry is created for that node.
     pub fn entry_mut(&mut self, id: u64) -> &mut MemberEntry {
         let at = self.entries.iter().position(|entry| entry.id == id).unwrap_or_else(|| {
             self.entries.push(MemberEntry { id, node: id, ..MemberEntry::default() });
@@ -289,7 +309,8 @@ impl MemberList {
         self.banned_addrs.drain(..self.banned_addrs.len().saturating_sub(MAX_REMOVED_BY_API));
     }
 
-    /// Records that a node was removed for being unreachable. Its id is stored with all bits inverted, so that it is not mistaken for a removal by `MemberRemove`.
+    /// Records that a node was removed for being unreachable. Its id is stored with all bits
+    /// inverted, so that it is not mistaken for a removal by `MemberRemove`.
     pub fn record_timeout_removal(&mut self, node: NodeId) {
         self.record_api_removal(NodeId(!node.0), &[]);
     }
@@ -300,7 +321,8 @@ impl MemberList {
         self.removed_by_api.contains(&!node.0)
     }
 
-    /// Records that a forced recovery created this cluster from `predecessor`. Only the newest predecessors are kept.
+    /// Records that a forced recovery created this cluster from `predecessor`. Only the newest
+    /// predecessors are kept.
     pub fn add_predecessor(&mut self, predecessor: PredecessorLog) {
         self.predecessors.push(predecessor);
         self.predecessors.drain(..self.predecessors.len().saturating_sub(MAX_PREDECESSORS));
@@ -314,21 +336,33 @@ impl MemberList {
 }
 
 impl MemberEntry {
-    /// Returns the entry of an initial member. `peer_urls` are its URLs in the member list, and `advertised` those in its own settings.
+    /// Returns the entry of an initial member. `peer_urls` are its URLs in the member list, and
+    /// `advertised` those in its own settings.
     #[must_use]
-    pub fn for_initial_member(node: u64, peer_urls: Vec<String>, advertised: Vec<String>) -> MemberEntry {
+    pub fn for_initial_member(
+        node: u64,
+        peer_urls: Vec<String>,
+        advertised: Vec<String>,
+    ) -> MemberEntry {
         MemberEntry { id: node, node, peer_urls, advertised, ..MemberEntry::default() }
     }
 
-    /// Returns whether this entry has valid URLs, and equals what [`MemberEntry::for_initial_member`] returns for `node`.
+    /// Returns whether this entry has valid URLs, and equals what
+    /// [`MemberEntry::for_initial_member`] returns for `node`.
     #[must_use]
     pub fn is_for_initial_member(&self, node: u64) -> bool {
         are_valid_urls(&self.peer_urls)
             && (self.advertised.is_empty() || are_valid_urls(&self.advertised))
-            && *self == MemberEntry::for_initial_member(node, self.peer_urls.clone(), self.advertised.clone())
+            && *self
+                == MemberEntry::for_initial_member(
+                    node,
+                    self.peer_urls.clone(),
+                    self.advertised.clone(),
+                )
     }
 
-    /// Returns whether `addr` is one of the member's peer addresses, either in the member list or in its own settings.
+    /// Returns whether `addr` is one of the member's peer addresses, either in the member list or
+    /// in its own settings.
     #[must_use]
     pub fn is_at(&self, addr: &str) -> bool {
         self.addrs().any(|own| own == addr)
@@ -339,7 +373,8 @@ impl MemberEntry {
         addresses(&self.peer_urls).chain(addresses(&self.advertised))
     }
 
-    /// Returns the peer address from the member list if none of its URLs match the server's own settings, as after `MemberUpdate`. Prefers an address that is not a loopback address.
+    /// Returns the peer address from the member list if none of its URLs match the server's own
+    /// settings, as after `MemberUpdate`. Prefers an address that is not a loopback address.
     #[must_use]
     pub fn overridden_addr(&self) -> Option<String> {
         let best = addresses(&self.peer_urls).min_by_key(|address| address.starts_with("127."));
@@ -350,7 +385,8 @@ impl MemberEntry {
 impl PeerInfo {
     /// The [`generation`](PeerInfo::generation) of this release.
     pub const GENERATION: u32 = 6;
-    /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no messages with peers of a lower generation.
+    /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no
+    /// messages with peers of a lower generation.
     pub const OLDEST_GENERATION: u32 = 5;
 
     /// Returns whether the peer and client URLs are valid for the member list.
@@ -377,14 +413,16 @@ pub fn addresses(urls: &[String]) -> impl Iterator<Item = String> {
     urls.iter().filter_map(|url| address_of(url))
 }
 
-/// Splits `host:port`, and removes the brackets of an IPv6 address. Returns `None` for a Unix socket.
+/// Splits `host:port`, and removes the brackets of an IPv6 address. Returns `None` for a Unix
+/// socket.
 #[must_use]
 pub fn host_and_port(addr: &str) -> Option<(&str, u16)> {
     let (host, port) = addr.rsplit_once(':').filter(|_| !addr.starts_with("unix://"))?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
-/// Normalizes a member URL to `host:port` or `unix://path`. `localhost` and the unspecified IP address become `127.0.0.1`. Returns `None` if the URL is invalid.
+/// Normalizes a member URL to `host:port` or `unix://path`. `localhost` and the unspecified IP
+/// address become `127.0.0.1`. Returns `None` if the URL is invalid.
 fn address_of(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     if !(1..=MAX_ADDRESS_BYTES).contains(&rest.len()) || rest.contains(char::is_control) {

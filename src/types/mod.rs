@@ -1,8 +1,11 @@
 //! Defines the shared types: ids, Raft's counters, and the encoding of log entries.
 //!
-//! A type is defined here if it is needed by two modules that must not import each other. For example, `raft` orders the [`Entry`]s that `storage` writes, and `storage` keeps the [`HardState`] and [`SnapshotMeta`] that `raft` reads after a restart.
+//! A type is defined here if it is needed by two modules that must not import each other. For
+//! example, `raft` orders the [`Entry`]s that `storage` writes, and `storage` keeps the
+//! [`HardState`] and [`SnapshotMeta`] that `raft` reads after a restart.
 
 mod auth;
+mod bootstrap;
 mod bump;
 mod certificate;
 mod claim;
@@ -10,48 +13,55 @@ mod command;
 mod configuration;
 mod discovery;
 mod entry;
-mod bootstrap;
+mod fencing;
 mod healing;
 mod id;
-mod release;
 mod member_list;
-mod stored_log;
-mod fencing;
+mod release;
 mod snapshot_section;
+mod stored_log;
 mod timing;
 
-pub use auth::{AuthChange, AuthSnapshotPart, MAX_AUTH_CHANGE_BYTES, UserNameHash, AuthRole, AuthUser, UserId};
-pub use bump::{RevisionBump, BumpError};
+pub use auth::{
+    AuthChange, AuthRole, AuthSnapshotPart, AuthUser, MAX_AUTH_CHANGE_BYTES, UserId, UserNameHash,
+};
+pub use bootstrap::{AcceptorState, ClusterProposal, PaxosBallot, RestoredState};
+pub use bump::{BumpError, RevisionBump};
 pub use certificate::CertificateWarnings;
-pub use claim::{LockClaim, ClaimSnapshotPart, StoredClaim, ClaimWithdrawal};
+pub use claim::{ClaimSnapshotPart, ClaimWithdrawal, LockClaim, StoredClaim};
 pub use command::{
     BatchId, Command, CommandError, CommandIter, EncodedTxn, LeaseCommand, MAX_KEY_BYTES,
     MAX_RENEWALS, MAX_TXN_BYTES, MAX_VALUE_BYTES, RawCommand, RawCommandIter, are_renewals,
     check_commands, command_sizes, decode_response, encode_response, has_upgrade, inspect_commands,
     request_bytes, response_bytes,
 };
-pub use configuration::{Configuration, ConfigurationError, ClusterMember};
+pub use configuration::{ClusterMember, Configuration, ConfigurationError};
 pub use discovery::{
-    DiscoveredMember, LogEnd, JoinedState, PushPullRequest, RestoredCopy, SearchingState, ServerDescription,
-    LifecycleState, DiscoveryReply, DiscoveryRequest,
+    DiscoveredMember, DiscoveryReply, DiscoveryRequest, JoinedState, LifecycleState, LogEnd,
+    PushPullRequest, RestoredCopy, SearchingState, ServerDescription,
 };
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
-pub use bootstrap::{AcceptorState, PaxosBallot, RestoredState, ClusterProposal};
-pub use healing::{CorruptionAlarm, HashCheckOutcome, HealDecision, HealReply, HealRequest, StoreHash};
-pub use id::{ClusterId, StoreFormat, Index, MAX_BUMPED_REVISION, NodeId, Revision, Term};
-pub use release::{PREVIOUS_RELEASE, outdated_advice};
+pub use fencing::{ForeignDial, SuccessorCluster};
+pub use healing::{
+    CorruptionAlarm, HashCheckOutcome, HealDecision, HealReply, HealRequest, StoreHash,
+};
+pub use id::{ClusterId, Index, MAX_BUMPED_REVISION, NodeId, Revision, StoreFormat, Term};
 pub use member_list::{
-    MemberChangeKind, MemberChangeError, MAX_URLS, MemberChange, PredecessorLog, PeerInfo, MemberList, MemberEntry,
-    addresses, are_valid_urls, host_and_port, urls_overlap,
+    MAX_URLS, MemberChange, MemberChangeError, MemberChangeKind, MemberEntry, MemberList, PeerInfo,
+    PredecessorLog, addresses, are_valid_urls, host_and_port, urls_overlap,
+};
+pub use release::{PREVIOUS_RELEASE, outdated_advice};
+pub use snapshot_section::{
+    DeleteSummarySection, DeletedRange, LeaseOwner, LeaseOwnerSection, PrefixQuota, QuotaSection,
+    SnapshotSection,
 };
 pub use stored_log::StoredLogSummary;
-pub use fencing::{ForeignDial, SuccessorCluster};
-pub use snapshot_section::{DeleteSummarySection, DeletedRange, LeaseOwner, LeaseOwnerSection, PrefixQuota, QuotaSection, SnapshotSection};
-pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, AdaptiveTiming};
+pub use timing::{AdaptiveTiming, ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS};
 
-/// The number of bytes that each key counts towards a quota in addition to its key and value, to cover its memory in the indexes. Changing it requires a new store format.
+/// The number of bytes that each key counts towards a quota in addition to its key and value, to
+/// cover its memory in the indexes. Changing it requires a new store format.
 pub const KEY_CHARGE_BYTES: usize = 128;
 
 /// Returns the CRC-32 of the encoding of a message.
@@ -75,16 +85,19 @@ pub enum QuotaState {
     /// There is no quota, or the store has not caught up.
     #[default]
     Unknown,
-    /// The store has exceeded the quota ever since the server started, so the quota is not enforced and puts are accepted.
+    /// The store has exceeded the quota ever since the server started, so the quota is not enforced
+    /// and puts are accepted.
     Waived,
     /// Puts are rejected while the store exceeds the quota.
     Enforced,
 }
 
-/// The amount of disk space left for a server's log, from least to most. It is below `Enough` only while the disk is too full for another log segment.
+/// The amount of disk space left for a server's log, from least to most. It is below `Enough` only
+/// while the disk is too full for another log segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 pub enum LogSpace {
-    /// Space remains only for entries that keep the cluster available: elections and configuration changes.
+    /// Space remains only for entries that keep the cluster available: elections and configuration
+    /// changes.
     ReserveOnly = 0,
     /// Space also remains for deletes, with which clients can free space. Puts are rejected.
     DeletesOnly = 1,
@@ -102,8 +115,8 @@ pub struct Lease {
     pub id: i64,
     /// The time to live after a grant or a renewal, in seconds.
     pub ttl_s: u64,
-    /// The time that was left at the last [tick](LeaseCommand::Tick). `None` if the lease was granted
-    /// or renewed since.
+    /// The time that was left at the last [tick](LeaseCommand::Tick). `None` if the lease was
+    /// granted or renewed since.
     pub left_ms: Option<u64>,
 }
 
@@ -116,7 +129,8 @@ impl Lease {
     pub const MAX_COUNT: usize = 2_000_000;
 }
 
-/// The store format and the oldest readable revision of a snapshot. Snapshots of the first format have no history, and lack this record.
+/// The store format and the oldest readable revision of a snapshot. Snapshots of the first format
+/// have no history, and lack this record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryStart {
     /// The format by which the entries after the snapshot are applied.
@@ -134,12 +148,14 @@ pub struct SnapshotMeta {
     pub term: Term,
     /// The revision of the last change up to `index`.
     pub revision: Revision,
-    /// The configuration at `index`. It is needed to find the peers once the configuration entries have been truncated from the log.
+    /// The configuration at `index`. It is needed to find the peers once the configuration entries
+    /// have been truncated from the log.
     pub configuration: Configuration,
 }
 
 impl SnapshotMeta {
-    /// Returns the metadata to write into a backup. It omits the clusters that forced recoveries have replaced, because a restore does not use them.
+    /// Returns the metadata to write into a backup. It omits the clusters that forced recoveries
+    /// have replaced, because a restore does not use them.
     #[must_use]
     pub fn for_backup(&self) -> SnapshotMeta {
         let mut meta = self.clone();

@@ -1,4 +1,6 @@
-//! Defines the snapshot sections that were added in [format 5](super::StoreFormat::QUOTAS): prefix quotas, lease owners, and a summary of compacted deletes. The protobuf field numbers are part of the on-disk format and must not change.
+//! Defines the snapshot sections that were added in [format 5](super::StoreFormat::QUOTAS): prefix
+//! quotas, lease owners, and a summary of compacted deletes. The protobuf field numbers are part of
+//! the on-disk format and must not change.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
@@ -6,13 +8,15 @@ use prost::{Message, Oneof};
 /// A section of a snapshot with state other than keys, leases, users and lock claims.
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub enum SnapshotSection {
-    /// All prefix quotas. They precede the keys in a snapshot, so that each prefix's usage can be summed while the keys load.
+    /// All prefix quotas. They precede the keys in a snapshot, so that each prefix's usage can be
+    /// summed while the keys load.
     #[prost(message, tag = "1")]
     Quotas(QuotaSection),
     /// The owners of some leases.
     #[prost(message, tag = "2")]
     Owners(LeaseOwnerSection),
-    /// The summary of the compacted deletes. It differs between members, so store hashes and backups exclude it.
+    /// The summary of the compacted deletes. It differs between members, so store hashes and
+    /// backups exclude it.
     #[prost(message, tag = "3")]
     Deletes(DeleteSummarySection),
 }
@@ -31,7 +35,8 @@ pub struct PrefixQuota {
     /// The prefix, which is not empty.
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: Bytes,
-    /// The limit in bytes, including a [fixed overhead](super::KEY_CHARGE_BYTES) per key. In a command, 0 deletes the quota.
+    /// The limit in bytes, including a [fixed overhead](super::KEY_CHARGE_BYTES) per key. In a
+    /// command, 0 deletes the quota.
     #[prost(uint64, tag = "2")]
     pub limit_bytes: u64,
 }
@@ -58,13 +63,15 @@ pub struct LeaseOwner {
 /// A summary of the deletes whose events are missing from a snapshot because they were compacted.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeleteSummarySection {
-    /// The compacted revision of the snapshot. The summary is invalid if a restore compacts beyond this revision.
+    /// The compacted revision of the snapshot. The summary is invalid if a restore compacts beyond
+    /// this revision.
     #[prost(uint64, tag = "1")]
     pub compacted: u64,
     /// The oldest revision whose deletes the summary covers.
     #[prost(uint64, tag = "2")]
     pub floor: u64,
-    /// The key ranges with deletes. Every covered delete lies in a range whose `revision` is at least that of the delete.
+    /// The key ranges with deletes. Every covered delete lies in a range whose `revision` is at
+    /// least that of the delete.
     #[prost(message, repeated, tag = "3")]
     pub ranges: Vec<DeletedRange>,
 }

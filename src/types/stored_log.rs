@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::{Entry, EntryKind, Index, Term};
 
-/// The terms and the configuration entries of a range of log entries. This is all that Raft needs in memory for entries that are only on disk.
+/// The terms and the configuration entries of a range of log entries. This is all that Raft needs
+/// in memory for entries that are only on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredLogSummary {
     /// The first index of each term.
@@ -52,7 +53,8 @@ impl StoredLogSummary {
         }
         self.last = entry.index();
         if entry.kind() == EntryKind::Configuration {
-            // Copy the record. It may be a slice of a whole segment, which it would otherwise keep in memory.
+            // Copy the record. It may be a slice of a whole segment, which it would otherwise keep
+            // in memory.
             self.configurations.push(Entry::from_copy(Bytes::copy_from_slice(entry.record())));
         }
     }

@@ -14,11 +14,15 @@
 //! | a silent link | 5 s | six round trips, or twice the setting |
 //! | a probe of gossip | 200 ms | two round trips, or two thirds of the setting |
 //!
-//! Raft's safety does not depend on these timeouts. The settings are their lower bound. The timeouts grow immediately, and shrink by half in about 20 seconds.
+//! Raft's safety does not depend on these timeouts. The settings are their lower bound. The
+//! timeouts grow immediately, and shrink by half in about 20 seconds.
 //!
-//! Slow disk flushes lengthen the wait for an election to finish. They do not delay the detection of a lost leader, because heartbeats need no disk write. `replica/latency.rs` takes the measurements.
+//! Slow disk flushes lengthen the wait for an election to finish. They do not delay the detection
+//! of a lost leader, because heartbeats need no disk write. `replica/latency.rs` takes the
+//! measurements.
 
-/// The default interval between heartbeats. It is short enough that several can be late without causing an election.
+/// The default interval between heartbeats. It is short enough that several can be late without
+/// causing an election.
 pub const HEARTBEAT_INTERVAL_MS: u64 = 50;
 /// The default lower bound of the election timeout.
 pub const ELECTION_TIMEOUT_MS: u64 = 300;
@@ -29,7 +33,8 @@ pub const HUNG_DISK_MS: u64 = 12_000;
 const MAX_BACKOFF_MS: u64 = 4_000;
 /// The limit up to which slow round trips raise the election timeout.
 const MAX_ELECTION_MS: u64 = 10_000;
-/// The cap on a measured durable write. A longer one is a stall, which says nothing about the disk's normal speed.
+/// The cap on a measured durable write. A longer one is a stall, which says nothing about the
+/// disk's normal speed.
 const MAX_FLUSH_MS: u64 = 4_000;
 /// The minimum timeout for a call that waits for a leader, and for a silent peer connection.
 const MIN_CALL_AND_LINK_TIMEOUT_MS: u64 = 5_000;
@@ -59,7 +64,8 @@ impl Default for AdaptiveTiming {
 }
 
 impl AdaptiveTiming {
-    /// Returns the timeouts before any measurement. The election timeout is at least three heartbeats.
+    /// Returns the timeouts before any measurement. The election timeout is at least three
+    /// heartbeats.
     #[must_use]
     pub fn new(heartbeat_ms: u64, election_ms: u64) -> AdaptiveTiming {
         let heartbeat_ms = heartbeat_ms.max(1);
@@ -86,19 +92,22 @@ impl AdaptiveTiming {
         self.round_trip_ms
     }
 
-    /// Returns the time within which a running peer should respond to a message that needs no disk write.
+    /// Returns the time within which a running peer should respond to a message that needs no disk
+    /// write.
     #[must_use]
     pub fn reply_ms(&self) -> u64 {
         self.min_election_ms.max((3 * self.round_trip_ms).min(MAX_ELECTION_MS))
     }
 
-    /// Returns the election timeout: the silence after which a leader or a majority counts as lost. A slow disk does not lengthen it, because heartbeats need no disk write.
+    /// Returns the election timeout: the silence after which a leader or a majority counts as lost.
+    /// A slow disk does not lengthen it, because heartbeats need no disk write.
     #[must_use]
     pub fn election_ms(&self) -> u64 {
         self.reply_ms().max(self.backoff_ms)
     }
 
-    /// Returns the time that disk writes add to an election. The candidate and then a voter each store a vote in two copies, which makes four flushes.
+    /// Returns the time that disk writes add to an election. The candidate and then a voter each
+    /// store a vote in two copies, which makes four flushes.
     #[must_use]
     pub fn voting_ms(&self) -> u64 {
         4 * self.flush_ms
@@ -135,7 +144,10 @@ impl AdaptiveTiming {
     /// Returns the timeouts for an exchange with a peer that may be a non-voter.
     #[must_use]
     pub fn for_any_peer(&self) -> AdaptiveTiming {
-        AdaptiveTiming { round_trip_ms: self.round_trip_ms.max(self.any_peer_round_trip_ms), ..*self }
+        AdaptiveTiming {
+            round_trip_ms: self.round_trip_ms.max(self.any_peer_round_trip_ms),
+            ..*self
+        }
     }
 
     /// Records the duration of a durable write.
@@ -143,7 +155,9 @@ impl AdaptiveTiming {
         self.flush_ms = self.flush_ms.max(took_ms.min(MAX_FLUSH_MS));
     }
 
-    /// Raises the election timeout after a live leader was silent for `silent_ms`. The timeout at most doubles, because the silence may have been a network partition rather than a slow leader.
+    /// Raises the election timeout after a live leader was silent for `silent_ms`. The timeout at
+    /// most doubles, because the silence may have been a network partition rather than a slow
+    /// leader.
     pub fn record_leader_silence(&mut self, silent_ms: u64) {
         let wanted_ms = 2 * silent_ms.min(self.election_ms());
         self.backoff_ms = self.backoff_ms.max(wanted_ms.min(MAX_BACKOFF_MS));
@@ -154,7 +168,8 @@ impl AdaptiveTiming {
         self.record_leader_silence(self.election_ms());
     }
 
-    /// Shrinks the measured flush time and the raised election timeout a little. Acts at most once per second.
+    /// Shrinks the measured flush time and the raised election timeout a little. Acts at most once
+    /// per second.
     pub fn decay(&mut self, now_ms: u64) {
         if now_ms >= self.decayed_at_ms + 1_000 {
             self.decayed_at_ms = now_ms;

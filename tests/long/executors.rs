@@ -1,4 +1,5 @@
-//! Restarts servers with several executors often enough to hit rare races while they drain their calls.
+//! Restarts servers with several executors often enough to hit rare races while they drain their
+//! calls.
 
 use mokv_test_support::restarts::restart_under_load;
 

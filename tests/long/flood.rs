@@ -16,7 +16,8 @@ use mokv_test_support::keys::write_all;
 
 /// The time for which each flood lasts.
 const FLOOD: Duration = Duration::from_secs(5);
-/// The time limit for a write during a flood. The write queues behind the flooding connections, which share the executor time that the replica does not use.
+/// The time limit for a write during a flood. The write queues behind the flooding connections,
+/// which share the executor time that the replica does not use.
 const WRITE_LIMIT: Duration = Duration::from_secs(4);
 /// The number of keys that each list reads.
 const KEYS: u64 = 20_000;
@@ -112,13 +113,15 @@ struct Flood {
 }
 
 impl Flood {
-    /// Starts a flood that repeats `frame` on each connection. Without a frame, it starts and cancels lists.
+    /// Starts a flood that repeats `frame` on each connection. Without a frame, it starts and
+    /// cancels lists.
     fn start(addr: &str, connections: usize, frame: Option<&'static [u8]>) -> Flood {
         let addr = addr.to_owned();
         let is_over = Arc::new(AtomicBool::new(false));
         let over = Arc::clone(&is_over);
         let sender = thread::spawn(move || {
-            // Lower this thread's priority, so that the flood does not take CPU time from the servers.
+            // Lower this thread's priority, so that the flood does not take CPU time from the
+            // servers.
             rustix::process::setpriority_process(None, 19)
                 .expect("a thread may lower its priority");
             let mut open: Vec<Connection> =

@@ -46,14 +46,16 @@ async fn a_cluster_under_steady_load_has_no_election_and_does_not_grow() {
         let before = least(first, i);
         let after = least(second, i);
         assert!(10 * after <= 11 * before, "memory grew from {before} to {after} MiB: {seen:?}");
-        // The disk may hold two snapshots, a third that is being written, and a log that is smaller than a snapshot.
+        // The disk may hold two snapshots, a third that is being written, and a log that is smaller
+        // than a snapshot.
         let used = disk_bytes(&node.data_dir);
         let snapshot = largest_file_bytes(&node.data_dir);
         assert!(used <= 4 * snapshot, "{used} bytes on disk, with snapshots of {snapshot}");
     }
 }
 
-/// Returns the minimum of the memory samples of member `i`. The minimum is used because memory rises and falls with snapshots.
+/// Returns the minimum of the memory samples of member `i`. The minimum is used because memory
+/// rises and falls with snapshots.
 fn least(seen: &[Vec<u64>], i: usize) -> u64 {
     seen.iter().map(|sizes| sizes[i]).min().expect("there were minutes")
 }

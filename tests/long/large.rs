@@ -32,13 +32,16 @@ const FEW_KEYS: u64 = 200_000;
 const DELETED_KEYS: u64 = 1_000_000;
 /// The number of times that writes are measured during snapshots.
 const RUNS: usize = 5;
-/// The duration of a run. The filler values grow the log so fast that each member takes a snapshot in this time.
+/// The duration of a run. The filler values grow the log so fast that each member takes a snapshot
+/// in this time.
 const SNAPSHOT_TIME: Duration = Duration::from_secs(90);
 const FILLER_BYTES: usize = 64 << 10;
 const FILLER_PAUSE: Duration = Duration::from_millis(8);
-/// The limit on the slowest write of the median run, after subtracting the slowest write of the disk itself.
+/// The limit on the slowest write of the median run, after subtracting the slowest write of the
+/// disk itself.
 const SLOWEST: Duration = Duration::from_millis(50);
-/// The memory limit of a member under the load of [`overwrite`]: the keys, plus a log of one and a half times the size of a snapshot.
+/// The memory limit of a member under the load of [`overwrite`]: the keys, plus a log of one and a
+/// half times the size of a snapshot.
 const MAX_STEADY_MIB: u64 = 256;
 
 #[tokio::test]
@@ -116,7 +119,8 @@ async fn a_delete_of_a_million_keys_causes_no_election() {
     assert_eq!(cluster.status(0).await.expect("it answers").term, term, "no one was elected");
 }
 
-/// Overwrites keys at an ordinary rate while `other` runs. Returns the latency of the slowest write, minus that of the slowest raw write to the same disk.
+/// Overwrites keys at an ordinary rate while `other` runs. Returns the latency of the slowest
+/// write, minus that of the slowest raw write to the same disk.
 async fn slowest_beside(
     cluster: &Cluster,
     keys: u64,
@@ -165,7 +169,8 @@ impl Lists {
         let leader = cluster.leader().await;
         let endpoint = format!("--endpoints={}", cluster.nodes[leader].rpc_addr);
         let done = cluster.directory().join("lists");
-        // Run the client at low priority, so that it takes no CPU time from the members. Real clients have their own machines.
+        // Run the client at low priority, so that it takes no CPU time from the members. Real
+        // clients have their own machines.
         let shell = Command::new("sh")
             .args(["-c", "while nice -n 19 \"$@\" > /dev/null; do echo; done", "sh"])
             .args([mokv().as_os_str(), "list".as_ref(), "--timeout=1m".as_ref(), endpoint.as_ref()])

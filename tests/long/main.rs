@@ -1,6 +1,7 @@
 //! Tests real server processes in ways that take too long for CI.
 //!
-//! `make process-long` runs these tests one at a time, as a part of `make test-all`. The `#[ignore]` reason of a test names the make target that runs it.
+//! `make process-long` runs these tests one at a time, as a part of `make test-all`. The
+//! `#[ignore]` reason of a test names the make target that runs it.
 //!
 //! | module        | what it tests                                                        |
 //! |---------------|----------------------------------------------------------------------|
@@ -20,7 +21,7 @@ mod flood;
 mod idle;
 mod large;
 mod memory;
-mod top;
-mod proxies;
 mod memory_full;
+mod proxies;
 mod snapshot;
+mod top;

@@ -1,4 +1,5 @@
-//! Checks that no member's resident memory exceeds 4/3 of its memory limit. The default limit is 3/4 of the container's memory, so a member above that would be killed.
+//! Checks that no member's resident memory exceeds 4/3 of its memory limit. The default limit is
+//! 3/4 of the container's memory, so a member above that would be killed.
 
 use mokv_client::Client;
 use mokv_client::etcdserverpb::request_op::Request;
@@ -109,7 +110,8 @@ async fn a_sole_voter_keeps_a_lowered_limit_at_its_start_and_another_member_warn
     }
 }
 
-/// Writes keys from the number `first` on until the memory is full. Returns the first unused number.
+/// Writes keys from the number `first` on until the memory is full. Returns the first unused
+/// number.
 async fn fill(cluster: &Cluster, first: u64, value_bytes: u64) -> u64 {
     let end = first + limit_bytes() / value_bytes.max(32);
     let next = write_some(cluster, first..end, value_bytes, true).await;

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use mokv_test_support::cli;
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::keys::delete_all;
 use mokv_test_support::full_cluster::{VALUE_BYTES, fill, wait_for_space};
+use mokv_test_support::keys::delete_all;
 
 /// The memory limit in a container of 128 MiB.
 const SMALL_MEMORY: &str = "max-memory-bytes: 100663296\n";

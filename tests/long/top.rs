@@ -1,4 +1,5 @@
-//! Tests that `mokv top` identifies the clients that cause load, among many clients and a million keys.
+//! Tests that `mokv top` identifies the clients that cause load, among many clients and a million
+//! keys.
 
 use std::time::{Duration, Instant};
 
@@ -39,8 +40,11 @@ async fn repeat(
     let mut ticks = interval(Duration::from_millis(pause_ms));
     for number in 0.. {
         ticks.tick().await;
-        let call =
-            RawGrpcRequest { path, headers: &[("user-agent", &agent)], body: framed(&message(number)) };
+        let call = RawGrpcRequest {
+            path,
+            headers: &[("user-agent", &agent)],
+            body: framed(&message(number)),
+        };
         let response = grpc::exchange(sender.clone(), &addr, &call).await.expect("it answers");
         assert_eq!(response.status, Some(0), "{}", response.message);
     }

@@ -1,4 +1,5 @@
-//! Tests access control: the permission that each method requires, tokens on all members, and client certificates.
+//! Tests access control: the permission that each method requires, tokens on all members, and
+//! client certificates.
 
 use std::fs;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use mokv::rpc::tls::certificates::CertificateAuthority;
 use mokv::service::{Method, RequiredPermission};
 use mokv_client::{Client, Identity, Options};
 use mokv_test_support::auth::{
-    BAD_TOKEN, DENIED, NO_USER, PASSWORD, SETTINGS, add_users, assert_auth_enforced, call, enable, login,
-    put, send, start,
+    BAD_TOKEN, DENIED, NO_USER, PASSWORD, SETTINGS, add_users, assert_auth_enforced, call, enable,
+    login, put, send, start,
 };
 use mokv_test_support::cli;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
@@ -57,7 +58,8 @@ fn post_text(path: &str, token: &str, json: &str) -> String {
     format!("POST /v3/{path} HTTP/1.1\r\n{token}{head}\r\n\r\n{json}")
 }
 
-/// Sends a POST to the JSON gateway and returns the response. For a watch, returns only the response up to its first line.
+/// Sends a POST to the JSON gateway and returns the response. For a watch, returns only the
+/// response up to its first line.
 async fn post(addr: &str, path: &str, token: &str, json: &str) -> String {
     let mut socket = TcpStream::connect(addr).await.expect("the port is open");
     socket.write_all(post_text(path, token, json).as_bytes()).await.expect("the server reads");
@@ -69,7 +71,8 @@ async fn post(addr: &str, path: &str, token: &str, json: &str) -> String {
     String::from_utf8(response).expect("it is text")
 }
 
-/// Returns a request for `method` that requires the method's permission, encoded for gRPC and as JSON. Assumes that lease 7 has a key attached.
+/// Returns a request for `method` that requires the method's permission, encoded for gRPC and as
+/// JSON. Assumes that lease 7 has a key attached.
 fn request_of(method: Method) -> (Vec<u8>, &'static str) {
     match method {
         Method::Txn => {
@@ -122,7 +125,8 @@ async fn each_method_is_public_or_rejects_a_caller_without_permission() {
                 responses.push(post(addr, path, token, json).await);
             }
             for response in responses {
-                let found = [NO_USER, BAD_TOKEN, DENIED].into_iter().find(|it| response.contains(it));
+                let found =
+                    [NO_USER, BAD_TOKEN, DENIED].into_iter().find(|it| response.contains(it));
                 assert_eq!(found, (!is_allowed).then_some(error), "{method:?}: {response}");
             }
         }
@@ -144,7 +148,8 @@ async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_c
     const AWAITING: &str = "takes none until access control is on";
     let (cluster, addr) = &start(2, "await-auth: true\nshards: 2\n").await;
     let has_keys = |method: &Method| {
-        method.row().permission == RequiredPermission::Keys || [Method::Watch, Method::Snapshot].contains(method)
+        method.row().permission == RequiredPermission::Keys
+            || [Method::Watch, Method::Snapshot].contains(method)
     };
     let has_grpc_path = |method: &Method| Method::by_path(method.path()).is_some();
 
@@ -160,7 +165,10 @@ async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_c
         }
         for path in ["/kv/a", "/kv/a?stale"] {
             let response = http_get(member, path).await;
-            assert!(response.starts_with("HTTP/1.1 503") && response.contains(AWAITING), "{response}");
+            assert!(
+                response.starts_with("HTTP/1.1 503") && response.contains(AWAITING),
+                "{response}"
+            );
         }
         for page in ["/health", "/livez", "/readyz"] {
             assert!(http_get(member, page).await.starts_with("HTTP/1.1 200"), "{page}");
@@ -169,7 +177,8 @@ async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_c
     cli::at(addr, "status").await.ok();
     cli::at(addr, "set a 1 --timeout 3s").await.says(4, AWAITING);
 
-    // The other member may not have applied this change yet. It must still not reject the calls below as if access control were off.
+    // The other member may not have applied this change yet. It must still not reject the calls
+    // below as if access control were off.
     enable(addr).await;
     let other = &cluster.nodes[1].rpc_addr;
     assert!(put(other, "", "app/1").await.is_some_and(|error| error.contains(NO_USER)));
@@ -201,7 +210,8 @@ async fn await_auth_stops_no_cluster_that_has_had_a_key_and_no_new_member_of_it(
 #[tokio::test]
 async fn no_executor_serves_a_read_without_permission() {
     let (_cluster, addr) = &start(1, "shards: 4\n").await;
-    // Each call opens a new connection, so each executor receives calls for the keys of both executors.
+    // Each call opens a new connection, so each executor receives calls for the keys of both
+    // executors.
     let keys: Vec<_> = (0..16).map(|number| format!("app/{number}")).collect();
     for key in &keys {
         assert_eq!(put(addr, "", key).await, None);
@@ -225,7 +235,8 @@ async fn no_executor_serves_a_read_without_permission() {
 #[tokio::test]
 async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_a_restore() {
     let (mut cluster, addr) = start(3, "max-memory-bytes: 256Mi\n").await;
-    // The failure branch never runs, so its large value fills the log but not the store. That triggers snapshots. The transaction's result does not matter.
+    // The failure branch never runs, so its large value fills the log but not the store. That
+    // triggers snapshots. The transaction's result does not matter.
     let filler =
         pb::PutRequest { key: "a".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
     let failure = vec![pb::RequestOp { request: Some(Request::RequestPut(filler)) }];
@@ -235,7 +246,8 @@ async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_
         ensure(cluster.nodes.iter().all(|node| count_snapshots(&node.data_dir) > 0), failure)
     })
     .await;
-    // A follower receives a call with a token before it has applied the entry that enables access control.
+    // A follower receives a call with a token before it has applied the entry that enables access
+    // control.
     let leader = cluster.leader().await;
     let [ahead, behind] = [leader, (leader + 1) % 3].map(|it| cluster.nodes[it].rpc_addr.clone());
     cluster.signal((leader + 1) % 3, Signal::STOP);
@@ -311,7 +323,8 @@ async fn a_common_name_is_a_user_of_grpc_but_not_of_the_gateway() {
 #[tokio::test]
 async fn optional_certificates_serve_a_certificate_beside_a_password_but_no_foreign_one() {
     let mut cluster = Cluster::empty();
-    let [own, foreign] = ["own", "foreign"].map(|it| CertificateAuthority::new(it).expect("an authority"));
+    let [own, foreign] =
+        ["own", "foreign"].map(|it| CertificateAuthority::new(it).expect("an authority"));
     let tls = ClusterTlsFiles::new(&cluster, &own).settings();
     cluster.settings =
         format!("{SETTINGS}{tls}tls-client-cert-auth: optional\ntls-allow-plaintext: true\n");

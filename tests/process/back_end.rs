@@ -1,4 +1,5 @@
-//! Tests which I/O back end a server chooses, with io_uring allowed and with io_uring denied by seccomp.
+//! Tests which I/O back end a server chooses, with io_uring allowed and with io_uring denied by
+//! seccomp.
 
 use std::process::Command;
 use std::{env, fs};
@@ -12,7 +13,8 @@ use mokv_test_support::{poll, skip};
 
 const FALLBACK: &str = "using epoll";
 
-/// Confirms that the servers of the other tests use io_uring. If this test is skipped, those servers fall back to epoll.
+/// Confirms that the servers of the other tests use io_uring. If this test is skipped, those
+/// servers fall back to epoll.
 #[tokio::test]
 async fn crash_snapshot_and_other_tests_run_on_io_uring() {
     let is_epoll = env::var_os("MOKV_IO").is_some_and(|io| io == "epoll");

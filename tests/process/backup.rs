@@ -1,4 +1,5 @@
-//! Tests backups: taking them under load, restoring with a revision bump, rotating old files, and detecting corruption.
+//! Tests backups: taking them under load, restoring with a revision bump, rotating old files, and
+//! detecting corruption.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -88,11 +89,13 @@ async fn a_backup_has_all_acknowledged_writes_unless_a_stale_one_is_asked_for() 
     }
 }
 
-/// Isolates the last of three members: the other two remove it and move to other addresses, while it keeps running.
+/// Isolates the last of three members: the other two remove it and move to other addresses, while
+/// it keeps running.
 async fn cut_off_last(cluster: &mut Cluster) {
     let client = client_of(cluster, 0);
     cluster.signal(2, Signal::STOP);
-    // Restart the other two to close their connections. An open connection would buffer the removal notice for the paused member.
+    // Restart the other two to close their connections. An open connection would buffer the removal
+    // notice for the paused member.
     (0..2).for_each(|number| cluster.kill(number));
     (0..2).for_each(|number| cluster.start_node(number));
     let remove = async || match client.remove("node-2", true).await {
@@ -275,7 +278,8 @@ async fn only_the_last_backups_of_the_cluster_and_all_other_files_are_kept() {
         .await;
     cluster.kill_all();
     start_from(&mut cluster, &path("former.mokv"), &[]).await;
-    // An unrelated file whose size is also valid for an etcd snapshot: whole pages plus a 32-byte hash.
+    // An unrelated file whose size is also valid for an etcd snapshot: whole pages plus a 32-byte
+    // hash.
     fs::write(path("other.mokv"), [1; 4096 + 32]).expect("the directory is writable");
     for name in ["1.mokv", "2.mokv", "3.mokv"] {
         let endpoint = &cluster.nodes[0].rpc_addr;

@@ -1,9 +1,10 @@
-//! Tests that a save or an export never destroys an older file with more data, which backups `--keep` removes, and how compressed backups are reported.
+//! Tests that a save or an export never destroys an older file with more data, which backups
+//! `--keep` removes, and how compressed backups are reported.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mokv_test_support::cli::{self, FAILED, CommandResult, command};
+use mokv_test_support::cli::{self, CommandResult, FAILED, command};
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::fixtures::fixture;
 use mokv_test_support::site::EtcdFlagsSite;
@@ -164,7 +165,8 @@ async fn a_few_new_keys_do_not_hide_that_the_cluster_was_emptied() {
     client.set("app/k", "again").await.expect("it serves");
     setup.run("export lower").await.says(0, "the cluster has gone back");
 
-    // Now the cluster's revision exceeds the old one, and its leased keys outnumber the lost keys. The loss must still be detected.
+    // Now the cluster's revision exceeds the old one, and its leased keys outnumber the lost keys.
+    // The loss must still be detected.
     for key in ["a", "b", "c", "d"] {
         setup.run(&format!("set {key} v --ttl 1h")).await.ok();
     }
@@ -232,7 +234,8 @@ async fn a_backup_in_the_format_of_etcd_and_one_under_the_name_of_an_export_are_
 
 #[tokio::test]
 async fn a_snapshot_of_etcd_is_continued_only_by_one_with_its_last_change() {
-    // Both clusters will pass the revision of the first snapshot. An etcd snapshot has no cluster id, so only its contents distinguish them.
+    // Both clusters will pass the revision of the first snapshot. An etcd snapshot has no cluster
+    // id, so only its contents distinguish them.
     let site = EtcdFlagsSite::bootstrap("a", "").await;
     let other = EtcdFlagsSite::bootstrap("a", "").await;
     let mut files = Vec::new();
@@ -369,14 +372,10 @@ async fn a_packed_backup_is_rejected_with_a_command_that_unpacks_it() {
             ran.says(FAILED, &format!("it is packed with {kind}"));
             error = ran.stderr;
         }
-        let piped =
-            cli::run(&mut setup.command("snapshot status -"), &setup.read(name)).await;
+        let piped = cli::run(&mut setup.command("snapshot status -"), &setup.read(name)).await;
         piped.says(FAILED, "save it as FILE");
 
-        assert!(
-            shell(&setup.dir, error.split('`').nth(1).expect(&error)).await,
-            "{error}"
-        );
+        assert!(shell(&setup.dir, error.split('`').nth(1).expect(&error)).await, "{error}");
         let dir = error.trim_end().rsplit(' ').next().expect(&error);
         setup.run(&format!("snapshot status {dir}/file")).await.ok();
     }

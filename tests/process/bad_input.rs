@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
+use mokv_test_support::grpc::{self, RawGrpcRequest, RawGrpcResponse};
 use mokv_test_support::memory::status_bytes;
 use mokv_test_support::scrape::http_get;
 use mokv_test_support::wire::{self, GetRequest, SetRequest};

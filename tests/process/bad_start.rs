@@ -22,7 +22,9 @@ const DUPLICATE: i32 = 78;
 
 #[tokio::test]
 async fn an_unknown_flag_is_named() {
-    let error = run_expecting_failure(Command::new(mokv()).args(["serve", "--no-such-flag"]), Some(USAGE)).await;
+    let error =
+        run_expecting_failure(Command::new(mokv()).args(["serve", "--no-such-flag"]), Some(USAGE))
+            .await;
     assert!(error.contains("--no-such-flag"), "{error}");
 }
 
@@ -194,7 +196,8 @@ async fn data_of_another_cluster_is_rejected_and_both_clusters_serve_on() {
     let ids = ids.map(|status| status.expect("a ready member answers").cluster_id);
     assert_ne!(ids[0], ids[1]);
 
-    // Restart that server with the first cluster as its seeds, while its directory has the second cluster's data.
+    // Restart that server with the first cluster as its seeds, while its directory has the second
+    // cluster's data.
     cluster.kill(foreign_member);
     fs::write(&path, joining).expect("it can be written");
     cluster.start_node(foreign_member);

@@ -1,4 +1,5 @@
-//! Tests the commands that keep many batches of writes in flight (import, undo and push), also in a prefix whose quota is used up.
+//! Tests the commands that keep many batches of writes in flight (import, undo and push), also in a
+//! prefix whose quota is used up.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use mokv_client::{Client, Keys, RangeRequest};
-use mokv_test_support::cli::{self, FAILED, CommandResult, command};
+use mokv_test_support::cli::{self, CommandResult, FAILED, command};
 use mokv_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 

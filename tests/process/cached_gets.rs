@@ -1,6 +1,9 @@
-//! Tests the protocol with which a Kubernetes API server serves consistent reads from its watch cache.
+//! Tests the protocol with which a Kubernetes API server serves consistent reads from its watch
+//! cache.
 //!
-//! The API server learns the current revision by reading a missing key. It then requests progress notifications on its watch, and responds once the watch has reached that revision. The read and the watch may use different members.
+//! The API server learns the current revision by reading a missing key. It then requests progress
+//! notifications on its watch, and responds once the watch has reached that revision. The read and
+//! the watch may use different members.
 
 use bytes::{Bytes, BytesMut};
 use h2::{RecvStream, SendStream, client};
@@ -44,8 +47,13 @@ impl WatchCache {
         send(&mut requests, RequestUnion::CreateRequest(pods));
 
         let responses = response.await.unwrap().into_body();
-        let mut cache =
-            WatchCache { requests, responses, input: BytesMut::new(), events: Vec::new(), revision: 0 };
+        let mut cache = WatchCache {
+            requests,
+            responses,
+            input: BytesMut::new(),
+            events: Vec::new(),
+            revision: 0,
+        };
         assert!(cache.receive().await.created);
         cache
     }
@@ -61,7 +69,8 @@ impl WatchCache {
         }
     }
 
-    /// Requests progress notifications until the watch has reached `revision`. A lagging member reports an earlier revision, so one request may not suffice.
+    /// Requests progress notifications until the watch has reached `revision`. A lagging member
+    /// reports an earlier revision, so one request may not suffice.
     async fn reach(&mut self, revision: i64) {
         while self.revision < revision {
             send(&mut self.requests, RequestUnion::ProgressRequest(<_>::default()));
@@ -105,7 +114,8 @@ async fn a_cache_that_has_reached_the_revision_of_a_missing_key_has_all_earlier_
     for round in 0..81 {
         let [writer, reader, watcher] = [round, round / 3, round / 9].map(|it| it % 3);
 
-        // A burst of events gets the stream offloaded to its worker, so both paths are covered. The last write is outside the watched prefix, so it has no event.
+        // A burst of events gets the stream offloaded to its worker, so both paths are covered. The
+        // last write is outside the watched prefix, so it has no event.
         for pod in 0..round % 5 {
             let revision = clients[writer].set(format!("/pods/{pod}"), "pod").await.unwrap();
             pods.push(revision.cast_signed());

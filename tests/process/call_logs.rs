@@ -1,4 +1,5 @@
-//! Tests the slow-call log and the audit log, which show an operator which calls are slow and who has changed what.
+//! Tests the slow-call log and the audit log, which show an operator which calls are slow and who
+//! has changed what.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Tests creating and renewing certificates with `mokv tls`, and the errors for expired or mismatched certificates.
+//! Tests creating and renewing certificates with `mokv tls`, and the errors for expired or
+//! mismatched certificates.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -23,7 +24,8 @@ fn read(dir: &Path, name: &str) -> String {
     fs::read_to_string(dir.join("tls").join(name)).unwrap()
 }
 
-/// Creates a CA and certificates for the member `m` and the client `app`, and configures the cluster to use them.
+/// Creates a CA and certificates for the member `m` and the client `app`, and configures the
+/// cluster to use them.
 async fn secure(cluster: &mut Cluster) {
     let dir = &cluster.directory().to_owned();
     let member = format!("tls member m 127.0.0.1 ::1 --install-dir {}/tls/m", dir.display());
@@ -63,7 +65,8 @@ async fn a_renewal_keeps_the_names_and_no_command_replaces_a_key() {
     assert!(old.iter().all(|(name, text)| read(dir, name) != *text));
     assert_eq!(keys.map(|name| read(dir, name)), before);
 
-    // The client still trusts the CA's certificate from before the renewal, and must be able to connect.
+    // The client still trusts the CA's certificate from before the renewal, and must be able to
+    // connect.
     cluster.grow(1).await.client().set("k", "v").await.unwrap();
 }
 
@@ -166,12 +169,14 @@ async fn a_running_watch_uses_a_new_ca_certificate_and_password() {
     call("auth enable").await;
     shows("value-2").await;
 
-    // Change the password file before the cluster's password changes, and invalidate the watch's token by toggling access control.
+    // Change the password file before the cluster's password changes, and invalidate the watch's
+    // token by toggling access control.
     fs::write(dir.join("password"), "next").unwrap();
     call("auth disable").await;
     call("auth enable").await;
 
-    // Replace all certificates. The watch first reconnects with the old files, and must then load the new ones.
+    // Replace all certificates. The watch first reconnects with the old files, and must then load
+    // the new ones.
     cluster.kill(0);
     fs::remove_dir_all(dir.join("tls")).unwrap();
     secure(&mut cluster).await;

@@ -277,7 +277,8 @@ async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> TestResult {
     }
     holder.release().await?;
     let next = timeout(READY_LIMIT, client.lock("l", HOUR)).await??;
-    // Dropping a held lock does not delete its key, because the holder may still be acting under the lock.
+    // Dropping a held lock does not delete its key, because the holder may still be acting under
+    // the lock.
     let key = next.key().to_owned();
     drop(next);
     until_queued(1).await;

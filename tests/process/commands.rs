@@ -149,7 +149,8 @@ async fn an_import_into_a_full_store_does_not_blame_the_size_of_a_value() {
     let addr = site.addr('a');
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
 
-    // Each attempt uses a new key, because a full store still accepts a put that does not grow its key.
+    // Each attempt uses a new key, because a full store still accepts a put that does not grow its
+    // key.
     let mut key = 0;
     let rejected = poll::until("the store is full", READY_LIMIT, async || {
         key += 1;

@@ -1,4 +1,5 @@
-//! Tests that unchanged config files of the earlier Go implementation form one cluster and never two.
+//! Tests that unchanged config files of the earlier Go implementation form one cluster and never
+//! two.
 
 use std::fs;
 
@@ -57,7 +58,8 @@ async fn a_bootstrapping_member_whose_seeds_know_a_cluster_joins_it() {
 async fn the_first_member_may_lose_its_disk_without_making_a_second_cluster() {
     let mut cluster = Cluster::start(3).await;
     let cluster_id = cluster.status(1).await.expect("it answers").cluster_id;
-    // The other members have the first one as their seed. Give it their addresses too, as a StatefulSet would.
+    // The other members have the first one as their seed. Give it their addresses too, as a
+    // StatefulSet would.
     let path = cluster.nodes[0].config.clone();
     let mut config = fs::read_to_string(&path).expect("it was written");
     config.push_str(&format!("start-join-addrs: {}\n", cluster.nodes[1].gossip_addr));

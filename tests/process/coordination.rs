@@ -63,11 +63,17 @@ async fn no_process_of_a_command_outlives_its_lock() {
         cli::run(lock.current_dir(cluster.directory()), b"").await.says(code, "cannot run");
     }
     for name in 0..20 {
-        let early = RunningCommand::start(&cluster, 0, &format!("lock {name}"), "kill -9 $PPID; sleep 60");
+        let early =
+            RunningCommand::start(&cluster, 0, &format!("lock {name}"), "kill -9 $PPID; sleep 60");
         assert_eq!(early.code().await, None);
     }
     let [mut killed, mut removed, mut cut_off] = ["a", "b", "c"].map(|name| {
-        RunningCommand::start(&cluster, 0, &format!("lock {name} --ttl 3 --timeout 1s"), IGNORES_SIGTERM)
+        RunningCommand::start(
+            &cluster,
+            0,
+            &format!("lock {name} --ttl 3 --timeout 1s"),
+            IGNORES_SIGTERM,
+        )
     });
     killed.line().await;
     killed.signal(Signal::KILL);
@@ -87,7 +93,8 @@ async fn no_process_of_a_command_outlives_its_lock() {
 #[tokio::test]
 async fn a_job_that_is_ended_leaves_no_descendant_in_any_group_or_session() {
     let cluster = Cluster::start(1).await;
-    // All descendants keep stdout open, so it closes only when all have exited. The one under `setsid` is an orphan and ignores SIGTERM.
+    // All descendants keep stdout open, so it closes only when all have exited. The one under
+    // `setsid` is an orphan and ignores SIGTERM.
     let job = r#"(setsid sh -c 'trap "" TERM; echo $MOKV_LOCK_KEY; exec sleep 600' &)
         timeout 600 env -i /bin/sh -c 'echo $0; exec sleep 600' $MOKV_LOCK_KEY; exit 1"#;
     for (name, signal, code) in [
@@ -127,7 +134,8 @@ async fn a_lock_kills_neither_the_daemon_of_a_finished_job_nor_the_children_of_i
     let cluster = Cluster::start(1).await;
     let lock = format!("exec \"$MOKV\" lock l --endpoints {} -- sh -c", cluster.nodes[0].rpc_addr);
     let daemon = "rm -f up; mkfifo up; setsid sh -c \": >up; exec cat <&3\" & : <up";
-    // `cat` receives its input only after `mokv lock` has exited, so its output proves that it survived.
+    // `cat` receives its input only after `mokv lock` has exited, so its output proves that it
+    // survived.
     for (script, code) in [
         (format!("{lock} '{daemon}'"), 0),
         (format!("{lock} '{daemon}; bash -o pipefail -c \"yes | head -c0\"; exit $?'"), 128 + 13),
@@ -213,7 +221,10 @@ async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     let client = cluster.client();
-    assert_eq!(RunningCommand::start(&cluster, 0, "lock l --wait 0", "exit 7").code().await, Some(7));
+    assert_eq!(
+        RunningCommand::start(&cluster, 0, "lock l --wait 0", "exit 7").code().await,
+        Some(7)
+    );
     let holder = client.lock("l", Duration::from_mins(1)).await.expect("it is free");
     for line in ["lock l --wait 0", "elect l v --wait 50ms"] {
         at(addr, line).await.says(73, &format!("{} holds", holder.key()));
@@ -251,7 +262,8 @@ async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
     client.set("large", vec![0; 1 << 20]).await.expect("the server serves");
     let script = "echo $MOKV_WATCH_REVISION $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY_ENCODING \
                   $MOKV_WATCH_KEY =$(tr '\\0' 0)";
-    let mut all = RunningCommand::start(&cluster, 0, "watch  --prefix --revision 1 --limit 4", script);
+    let mut all =
+        RunningCommand::start(&cluster, 0, "watch  --prefix --revision 1 --limit 4", script);
     for line in [
         "2 PUT utf8 -$(k) =a0b",
         "3 PUT base64 AA== =",
@@ -318,7 +330,8 @@ async fn an_initial_watch_begins_with_the_present_values_or_their_absence() {
     }
 
     let script = "echo $MOKV_WATCH_INITIAL $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY $(cat)";
-    let mut running = RunningCommand::start(&cluster, 0, "watch app/ --range-end b --initial", script);
+    let mut running =
+        RunningCommand::start(&cluster, 0, "watch app/ --range-end b --initial", script);
     let mut json = RunningCommand::start(&cluster, 0, "watch app/a --initial -o json", "");
     assert_eq!(running.line().await, "2 PUT app/a v");
     assert_eq!(running.line().await, "1 PUT app/b v");
@@ -350,7 +363,8 @@ async fn an_initial_watch_of_many_pages_has_each_write_once_and_survives_its_mem
         expected.extend(keys.iter().map(|key| format!("{revision}\tPUT\t{key}\tv")));
     }
 
-    // These keys sort in the order of their creation, so the output is the same whether a key arrives in the initial list or as an event.
+    // These keys sort in the order of their creation, so the output is the same whether a key
+    // arrives in the initial list or as an event.
     let mut watch = RunningCommand::start(&cluster, leader, "watch k/ --prefix --initial", "");
     for number in 0..100 {
         expected.push(create(&client, &format!("k/new{number:02}")).await);

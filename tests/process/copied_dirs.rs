@@ -1,4 +1,5 @@
-//! Tests a server that starts with its data directory at a new address, with the default settings. The server cannot tell by itself whether the directory was moved or copied.
+//! Tests a server that starts with its data directory at a new address, with the default settings.
+//! The server cannot tell by itself whether the directory was moved or copied.
 
 use std::fs;
 use std::process::Command;
@@ -29,7 +30,8 @@ fn start_with(cluster: &mut Cluster, number: usize, settings: &str) {
     cluster.start_node(number);
 }
 
-/// Starts a new server without seeds on the directory of `member`, and returns the number of that server.
+/// Starts a new server without seeds on the directory of `member`, and returns the number of that
+/// server.
 fn start_elsewhere(cluster: &mut Cluster, member: usize, settings: &str) -> usize {
     let number = copy_of(cluster, member);
     start_with(cluster, number, settings);
@@ -85,7 +87,10 @@ async fn a_copy_without_seeds_gives_only_its_own_address_until_seeds_confirm_its
     .await;
 
     let own = cluster.nodes[copy].rpc_addr.clone();
-    assert_eq!(reported_addresses(&cluster, copy).await, Ok([vec![own.clone()], vec![own.clone()]]));
+    assert_eq!(
+        reported_addresses(&cluster, copy).await,
+        Ok([vec![own.clone()], vec![own.clone()]])
+    );
     let list = client_of(&cluster, copy).member_list().await.expect("it answers");
     assert_eq!(list.members.len(), 3);
     let real = reported_addresses(&cluster, 0).await.expect("it answers");
@@ -98,7 +103,9 @@ async fn a_copy_without_seeds_gives_only_its_own_address_until_seeds_confirm_its
     fs::write(path, format!("{config}start-join-addrs: [{seed}]\n")).expect("it can be written");
     cluster.start_node(copy);
     poll::until("it has moved", READY_LIMIT, async || {
-        let lists = [reported_addresses(&cluster, 0).await?, reported_addresses(&cluster, copy).await?].concat();
+        let lists =
+            [reported_addresses(&cluster, 0).await?, reported_addresses(&cluster, copy).await?]
+                .concat();
         ensure(lists.iter().all(|it| it.len() == 3 && it.contains(&own)), format!("{lists:?}"))
     })
     .await;
@@ -185,7 +192,8 @@ async fn a_voter_that_is_lost_while_all_move_is_listed_and_fails_the_status_unti
     assert_eq!(status.stdout.lines().nth(2), Some("-\tnode-2\tunreachable\t-\t-\t-\t-\t-\t-"));
     assert!(at(endpoint, "servers --output plain").await.ok().contains("node-2\t-\tvoter"));
 
-    // The lost member has no client URL, like a member that was added and never started. It must not be cancellable like one.
+    // The lost member has no client URL, like a member that was added and never started. It must
+    // not be cancellable like one.
     let cancel = format!("member add --cancel {}", cluster.nodes[2].gossip_addr);
     at(endpoint, &cancel).await.says(1, "has joined at that address");
 

@@ -58,7 +58,8 @@ async fn a_follower_that_is_killed_while_it_catches_up_gets_the_log_from_the_dis
     for number in 0..160 {
         client.set(number.to_string(), value(number)).await.expect("a majority takes a write");
     }
-    // Restarting the other members empties their in-memory logs, so they must read every entry from disk.
+    // Restarting the other members empties their in-memory logs, so they must read every entry from
+    // disk.
     for restarts_others in [true, false] {
         cluster.start_node(follower);
         poll::until("it applies entries", READY_LIMIT, async || {

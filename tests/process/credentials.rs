@@ -26,7 +26,8 @@ const ANN_PASSWORD: &str = "secret-of-ann";
 const UNAUTHENTICATED: i32 = 5;
 const DENIED: i32 = 6;
 
-/// Starts a cluster with the users root and ann. Ann may use the prefix `ann/`. Access control is still off.
+/// Starts a cluster with the users root and ann. Ann may use the prefix `ann/`. Access control is
+/// still off.
 async fn start(size: usize) -> Cluster {
     start_in(Cluster::empty(), size).await
 }
@@ -133,7 +134,8 @@ async fn doctor_and_the_start_name_a_missing_jwt_key_and_an_unknown_option() {
     assert!(report.contains("unknown options are ignored: [\"colour\"]"), "{report}");
 }
 
-/// Checks that each kind of call still works after `change`. Each kind uses its own client, so each has to log in again.
+/// Checks that each kind of call still works after `change`. Each kind uses its own client, so each
+/// has to log in again.
 async fn assert_calls_work_after(cluster: &Cluster, change: impl Future<Output = ()>) {
     let ann = || client_of(cluster, "ann", ANN_PASSWORD);
     let ttl = Duration::from_mins(10);
@@ -403,7 +405,8 @@ async fn the_fencing_recipe_of_the_manual_runs_as_the_user_of_the_lock() {
         command(&format!("lock ann/l --user=ann --password-file=/dev/stdin --endpoints={addr}"));
     piped.args(["--timeout=30s", "--", "/bin/sh", "-c", "echo $MOKV_USER,$MOKV_PASSWORD_FILE"]);
     assert_eq!(cli::run(&mut piped, ANN_PASSWORD.as_bytes()).await.ok(), "ann,\n");
-    // If the environment names another cluster or user, `mokv lock` keeps those variables and passes no password to its command.
+    // If the environment names another cluster or user, `mokv lock` keeps those variables and
+    // passes no password to its command.
     let show = "echo $MOKV_ENDPOINTS,$MOKV_USER,$MOKV_PASSWORD";
     assert_eq!(lock(&both, &[("MOKV_ENDPOINTS", "other:1")], show).await, "other:1,,\n");
     assert_eq!(lock(&both, &[("MOKV_USER", "bob")], show).await, format!("{addr},bob,\n"));
@@ -438,7 +441,10 @@ async fn a_terminal_is_asked_for_the_password_and_shows_none_of_it() {
         };
         timeout(2 * READY_LIMIT, talk).await.expect("the command ends");
         let has_echo = terminal_output.split_whitespace().any(|word| word == "echo");
-        assert!(terminal_output.contains(said) && !terminal_output.contains("secret") && has_echo, "{terminal_output}");
+        assert!(
+            terminal_output.contains(said) && !terminal_output.contains("secret") && has_echo,
+            "{terminal_output}"
+        );
     }
     let mut detached = Command::new("setsid");
     detached.args(["--wait", "sh", "-c", &set]).env("MOKV", mokv());

@@ -1,9 +1,10 @@
-//! Tests that `data-dir` has no default and rejects a quoted path, and tests the advice for a member whose data is in the temporary directory.
+//! Tests that `data-dir` has no default and rejects a quoted path, and tests the advice for a
+//! member whose data is in the temporary directory.
 
 use std::fs;
 use std::path::Path;
 
-use mokv_test_support::cli::{self, FAILED, CommandResult};
+use mokv_test_support::cli::{self, CommandResult, FAILED};
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::site::EtcdFlagsSite;
 use rustix::process::Signal;
@@ -15,7 +16,8 @@ async fn run(dir: &Path, line: &str) -> CommandResult {
     cli::run(cli::command(line).current_dir(dir).env("TMPDIR", dir), b"").await
 }
 
-/// Asserts that each command reports that `data-dir` is missing. `config` and `doctor` must still print their reports; the other commands must fail with a usage error.
+/// Asserts that each command reports that `data-dir` is missing. `config` and `doctor` must still
+/// print their reports; the other commands must fail with a usage error.
 async fn assert_advice(dir: &Path, advice: &str) {
     for line in ["--bootstrap", "serve", "snapshot restore backup"] {
         run(dir, line).await.says(USAGE, advice);
@@ -39,7 +41,8 @@ async fn assert_advice(dir: &Path, advice: &str) {
 #[tokio::test]
 async fn without_the_setting_nothing_starts_and_nothing_is_written() {
     let dir = tempfile::tempdir().expect("a directory");
-    // `mokv dev` uses this directory if its user has no home directory. It must not be taken for a member's data.
+    // `mokv dev` uses this directory if its user has no home directory. It must not be taken for a
+    // member's data.
     fs::create_dir_all(dir.path().join("mokv/dev")).expect("it is writable");
 
     assert_advice(dir.path(), "for a trial, run `mokv dev`").await;
@@ -113,7 +116,8 @@ async fn a_directory_with_quotes_opens_if_it_holds_data() {
     site.until_ready("a").await;
     assert_eq!(site.get('a', "key", 0), "value");
 
-    // Quoted paths are also accepted for a directory that etcd has created, and for a log file that a server has already opened.
+    // Quoted paths are also accepted for a directory that etcd has created, and for a log file that
+    // a server has already opened.
     site.unpack_etcdutl();
     fs::rename(site.dir('b'), site.machine.path().join("'b'")).expect("it can be moved");
     fs::write(site.machine.path().join("'log'"), "").expect("it is writable");

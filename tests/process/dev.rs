@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 
-/// Returns `mokv dev FLAGS -- sh -ec SCRIPT`, with its temporary files in `dir`. In the script, `$0` is `mokv`.
+/// Returns `mokv dev FLAGS -- sh -ec SCRIPT`, with its temporary files in `dir`. In the script,
+/// `$0` is `mokv`.
 fn dev(dir: &Path, flags: &str, script: &str) -> Command {
     let words = ["dev"].into_iter().chain(flags.split_whitespace());
     let mut command = cli::command_of(&mokv(), words.chain(["--", "/bin/sh", "-ec", script]));

@@ -7,15 +7,16 @@ use mokv_client::{Client, Error};
 use mokv_test_support::cli;
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::files::{ballast_of, disk_bytes};
+use mokv_test_support::full_cluster::{VALUE_BYTES, fill, wait_for_space};
 use mokv_test_support::keys::delete_all;
 use mokv_test_support::memory::resident_bytes;
-use mokv_test_support::full_cluster::{VALUE_BYTES, fill, wait_for_space};
 use mokv_test_support::skip;
 use rustix::process::Signal;
 
 /// The number of writes of one client, each in its own log entry.
 const WRITES: u64 = 20_000;
-/// The size of the log entry of one write: 32 bytes of header, 7 of the command, 1 of the key, 8 of the value.
+/// The size of the log entry of one write: 32 bytes of header, 7 of the command, 1 of the key, 8 of
+/// the value.
 const RECORD_BYTES: u64 = 48;
 
 #[tokio::test]
@@ -92,7 +93,8 @@ async fn a_member_starts_on_a_disk_without_a_free_block() {
     client.set("key", "value").await.expect("the volume has room for it");
     cluster.stop(number, Signal::TERM).await;
 
-    // Free the server's blocks in advance and fill the volume, to mimic XFS. Unlike tmpfs, XFS does not give a file back a block that it has just freed.
+    // Free the server's blocks in advance and fill the volume, to mimic XFS. Unlike tmpfs, XFS does
+    // not give a file back a block that it has just freed.
     fs::write(volume.path("LOCK"), "").expect("that frees a block");
     fs::remove_file(volume.path("log-end")).expect("it is there");
     fs::write(volume.path("ballast"), vec![1; 40 << 20]).expect_err("it fills the volume");
@@ -116,7 +118,8 @@ async fn delete(client: &Client, keys: Range<u64>) {
 
 async fn write(client: &Client, count: u64) {
     for _ in 0..count {
-        // Retry, because on a busy machine the leader may change. A failed write may still be applied.
+        // Retry, because on a busy machine the leader may change. A failed write may still be
+        // applied.
         while client.set("k", "8 bytes.").await.is_err() {}
     }
 }

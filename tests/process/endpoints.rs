@@ -1,4 +1,5 @@
-//! Tests that clients never switch to another cluster than that of their endpoints, and that `mokv status` reports that cluster's health correctly.
+//! Tests that clients never switch to another cluster than that of their endpoints, and that
+//! `mokv status` reports that cluster's health correctly.
 
 use std::fs;
 

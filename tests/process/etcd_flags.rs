@@ -109,7 +109,8 @@ async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_
     assert_eq!(value.value, "value");
     assert_eq!(last.servers().await.expect("the members").len(), 4);
 
-    // Corrupt the first member's log. It must heal, although its flags still say that the cluster is new.
+    // Corrupt the first member's log. It must heal, although its flags still say that the cluster
+    // is new.
     flip(&machine.path().join("m0.etcd/member/mokv/wal-0000000000000001"), 20);
     servers[0] = start(0, 3, "new");
     until_ready(&servers[0]).await;

@@ -1,4 +1,5 @@
-//! Tests the etcd settings that change what clients can do, and the metrics that monitoring tools see.
+//! Tests the etcd settings that change what clients can do, and the metrics that monitoring tools
+//! see.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -156,7 +157,8 @@ async fn the_series_of_monitors_count_as_those_of_etcd() {
     let site = EtcdFlagsSite::bootstrap("ab", "").await;
     let key = json!({ "key": base64("key") });
 
-    // Use plain HTTP. The client crate's watch would add periodic reads and progress requests, which would change the counts.
+    // Use plain HTTP. The client crate's watch would add periodic reads and progress requests,
+    // which would change the counts.
     let agent = ureq::Agent::config_builder().proxy(None).timeout_global(Some(READY_LIMIT)).build();
     let request = agent.new_agent().post(format!("http://{}/v3/watch", site.addr('a')));
     let response = request.send_json(json!({ "create_request": key })).expect("it serves");
@@ -254,7 +256,8 @@ async fn a_quota_stops_writers_across_restarts_until_keys_are_deleted() {
         until_logged(&site.servers[&name], "quota exceeded").await;
     }
 
-    // A member that has never seen the store within the quota must enforce the quota because the leader does.
+    // A member that has never seen the store within the quota must enforce the quota because the
+    // leader does.
     drop(site.servers.remove(&'c'));
     fs::remove_file(site.member_dir('c').join("quota-enforced")).expect("it exists");
     site.until_ready("ab").await;

@@ -1,4 +1,5 @@
-//! Tests adding, promoting, updating and removing members through etcd's member API, as etcd's tools do.
+//! Tests adding, promoting, updating and removing members through etcd's member API, as etcd's
+//! tools do.
 
 use std::fs;
 
@@ -150,7 +151,8 @@ async fn commands_follow_the_variables_of_etcd_and_name_a_lost_majority() {
     for line in ["check --timeout 200ms", "set k v --timeout 200ms"] {
         cli::at(&addr, line).await.says(4, remedy);
     }
-    // Released clients print the server's error text. Check it in both APIs, once the member rejects calls instead of queueing them.
+    // Released clients print the server's error text. Check it in both APIs, once the member
+    // rejects calls instead of queueing them.
     for line in ["get k --timeout 500ms", "lease grant 10s --timeout 500ms"] {
         poll::until("the member sends calls away", READY_LIMIT, async || {
             let ran = cli::at(&addr, line).await;

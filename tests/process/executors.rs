@@ -1,4 +1,5 @@
-//! Tests servers with several executors, whose workers serve reads, group writes and send watch events themselves.
+//! Tests servers with several executors, whose workers serve reads, group writes and send watch
+//! events themselves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,7 +22,8 @@ use tokio::time::timeout;
 
 /// The number of clients. Each has its own connection, so every executor serves some of them.
 const CLIENTS: usize = 16;
-/// The sizes of the values: small ones, one that needs a memory budget, and one whose watch event is too large for an executor's queue.
+/// The sizes of the values: small ones, one that needs a memory budget, and one whose watch event
+/// is too large for an executor's queue.
 const VALUE_BYTES: [usize; 7] = [1, 10, 100, 20_000, 1, 600_000, 10];
 
 /// A way to read one key.
@@ -248,7 +250,8 @@ async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked()
     for _ in 0..ROUNDS {
         until_increased(&served, READERS * BURST).await;
 
-        // The keys have secret values only while the permission is revoked, so no read may return one.
+        // The keys have secret values only while the permission is revoked, so no read may return
+        // one.
         auth::send(addr, Method::RoleRevokePermission, &token, revoke.clone()).await;
         set_all(&root, &keys, "secret").await;
         until_increased(&denied, READERS * BURST).await;

@@ -1,4 +1,5 @@
-//! Tests that clients which never retry see no failure when the leader is lost, when members pause, or when the machine is busy.
+//! Tests that clients which never retry see no failure when the leader is lost, when members pause,
+//! or when the machine is busy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::environment::setting;
-use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
+use mokv_test_support::grpc::{self, RawGrpcRequest, RawGrpcResponse};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::wire;
 use prost::Message;
@@ -20,7 +21,8 @@ const CLIENTS_PER_MEMBER: usize = 4;
 const PUTS: u64 = 50;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Clients that repeatedly put a new key and read it back. They panic if a call fails or a put is applied twice.
+/// Clients that repeatedly put a new key and read it back. They panic if a call fails or a put is
+/// applied twice.
 struct Clients {
     tasks: JoinSet<()>,
     puts: Arc<AtomicU64>,
@@ -112,7 +114,8 @@ async fn a_long_election_timeout_keeps_a_frozen_leader_but_not_a_dead_one() {
     pause(&mut cluster, &[leader]).await;
     clients.make_progress().await;
     assert_eq!(cluster.status(followers[0]).await.expect("it answers").term, term);
-    // The clients give up before the election timeout ends, so the followers must detect the dead leader sooner.
+    // The clients give up before the election timeout ends, so the followers must detect the dead
+    // leader sooner.
     cluster.kill(leader);
     clients.make_progress().await;
     clients.stop().await;

@@ -1,4 +1,5 @@
-//! Tests fairness between client IP addresses: a client must not wait behind all connections of another address.
+//! Tests fairness between client IP addresses: a client must not wait behind all connections of
+//! another address.
 
 use std::process::Command;
 
@@ -13,7 +14,8 @@ use tokio::net::{TcpSocket, TcpStream};
 const BUSY_CONNECTIONS: usize = 600;
 const NEW_CONNECTIONS: usize = 20;
 
-/// All puts are sent while the server is paused, so their revisions show the order in which the server reads them.
+/// All puts are sent while the server is paused, so their revisions show the order in which the
+/// server reads them.
 #[tokio::test]
 async fn old_and_new_connections_overtake_the_waiting_ones_of_another_address() {
     for io in ["--io=auto", "--io=epoll"] {
@@ -73,7 +75,8 @@ impl Connection {
         self.0.write_all(request.as_bytes()).await.expect("the connection is open");
     }
 
-    /// Reads the next response up to the end of its JSON field `header`, and returns the revision in that field.
+    /// Reads the next response up to the end of its JSON field `header`, and returns the revision
+    /// in that field.
     async fn revision(&mut self) -> usize {
         let mut text = String::new();
         loop {

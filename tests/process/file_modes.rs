@@ -1,4 +1,6 @@
-//! Tests file permissions. Other users of the machine must not be able to read a member's files. A file that the member cannot write must not crash it after its start, and `mokv doctor` must report such files.
+//! Tests file permissions. Other users of the machine must not be able to read a member's files. A
+//! file that the member cannot write must not crash it after its start, and `mokv doctor` must
+//! report such files.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
@@ -72,7 +74,8 @@ fn named(dir: &Path, prefix: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Starts a server with an empty log file, in a user namespace without a uid mapping. There, file modes apply even to root.
+/// Starts a server with an empty log file, in a user namespace without a uid mapping. There, file
+/// modes apply even to root.
 fn start_without_privileges(node: &Node) -> Process {
     fs::write(&node.log, "").unwrap();
     let mut command = Command::new("unshare");

@@ -1,4 +1,5 @@
-//! Tests that a client which takes all the connections and memory that it can get does not hurt other clients.
+//! Tests that a client which takes all the connections and memory that it can get does not hurt
+//! other clients.
 
 use bytes::Bytes;
 use http::Request;
@@ -11,7 +12,8 @@ use tokio::net::TcpSocket;
 
 /// The connections that one client tries to hold, more than a server accepts.
 const HELD_CONNECTIONS: u64 = 4200;
-/// The maximum server memory that one client may occupy: half of the budgets for requests and responses, plus buffers.
+/// The maximum server memory that one client may occupy: half of the budgets for requests and
+/// responses, plus buffers.
 const MAX_HELD_BYTES: u64 = 600 << 20;
 
 #[tokio::test]
@@ -47,7 +49,8 @@ async fn a_greedy_client_leaves_capacity_for_others() {
     }
 }
 
-/// Connects from an IP address that the test's other clients do not use, and starts 16 calls of `path`, or none if `path` is empty. The calls stay open until the returned value is dropped.
+/// Connects from an IP address that the test's other clients do not use, and starts 16 calls of
+/// `path`, or none if `path` is empty. The calls stay open until the returned value is dropped.
 async fn hold(addr: &str, path: &str, body: &Bytes, is_whole: bool) -> impl Sized + use<> {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 2], 0).into()).expect("a loopback address");

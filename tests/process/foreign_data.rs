@@ -1,4 +1,5 @@
-//! Tests servers whose data directories contain files of the earlier Go implementation, or of Bitnami's etcd image.
+//! Tests servers whose data directories contain files of the earlier Go implementation, or of
+//! Bitnami's etcd image.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

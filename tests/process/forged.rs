@@ -1,4 +1,5 @@
-//! Tests forged peer messages. Without TLS they take effect, which shows that they are well formed. With TLS they must be rejected.
+//! Tests forged peer messages. Without TLS they take effect, which shows that they are well formed.
+//! With TLS they must be rejected.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -36,7 +37,8 @@ async fn members(cluster: &Cluster) -> Vec<Member> {
     members
 }
 
-/// Sends `message` on a connection that claims to come from the member `from`. Returns the code of the handshake response.
+/// Sends `message` on a connection that claims to come from the member `from`. Returns the code of
+/// the handshake response.
 fn forge(
     link: &mut (impl Read + Write),
     from: &Member,
@@ -69,7 +71,8 @@ fn send_frame(link: &mut impl Write, body: &[u8]) -> io::Result<()> {
 async fn without_tls_anyone_can_send_the_messages_of_members() {
     let mut cluster = Cluster::start(3).await;
     let members = members(&cluster).await;
-    // The real member reconnects at once, and its connection may replace the forged one before the message is read. So the test retries.
+    // The real member reconnects at once, and its connection may replace the forged one before the
+    // message is read. So the test retries.
     let link = |from: usize, to: usize, message| {
         let mut link = TcpStream::connect(&members[to].addr).ok()?;
         assert_eq!(forge(&mut link, &members[from], &members[to], &message).ok()?, ACCEPTED);

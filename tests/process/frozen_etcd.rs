@@ -1,4 +1,5 @@
-//! Tests the in-place migration: starts servers in the data directories of an etcd cluster that `mokv migrate` has frozen. `tests/fixtures/import/record` describes those directories.
+//! Tests the in-place migration: starts servers in the data directories of an etcd cluster that
+//! `mokv migrate` has frozen. `tests/fixtures/import/record` describes those directories.
 
 use std::fs;
 

@@ -1,4 +1,6 @@
-//! Tests that members heal corruption in their files and their memory, and that they discard nothing without a majority. A member must heal within its running process, so no test restarts it for that.
+//! Tests that members heal corruption in their files and their memory, and that they discard
+//! nothing without a majority. A member must heal within its running process, so no test restarts
+//! it for that.
 
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -18,7 +20,8 @@ const KEY: &str = "the key of the test";
 const VALUE: &str = "a value that only this test writes";
 const FIRST_SEGMENT: &str = "wal-0000000000000001";
 const MARK: &str = "log-end";
-/// A file offset that lies in the first block of a log segment, and in the second frame of a snapshot.
+/// A file offset that lies in the first block of a log segment, and in the second frame of a
+/// snapshot.
 const FIRST_DATA: u64 = 4096 + 40;
 
 #[tokio::test]
@@ -60,7 +63,8 @@ async fn a_follower_that_lost_the_end_of_its_log_and_the_mark_records_that_and_h
     let log = File::options().write(true).open(dir.join(FIRST_SEGMENT));
     log.expect("it exists").write_all_at(&[0; 1 << 16], FIRST_DATA).expect("it is writable");
     fs::remove_file(dir.join(MARK)).expect("it exists");
-    // The first process detects the lost entries from the leader's messages, and records that in the end mark. The second detects them from the mark.
+    // The first process detects the lost entries from the leader's messages, and records that in
+    // the end mark. The second detects them from the mark.
     for code in [74, 1] {
         cluster.start_node(follower);
         let status = poll::until_exit(&mut cluster.take_process(follower), STOP_LIMIT).await;
@@ -161,7 +165,8 @@ async fn id_of(cluster: &Cluster, number: usize) -> String {
     cluster.status(number).await.expect("it answers").node_id
 }
 
-/// Waits until member `number` has rejoined with another id than `old`, and has deleted the corrupt files. Returns its new id.
+/// Waits until member `number` has rejoined with another id than `old`, and has deleted the corrupt
+/// files. Returns its new id.
 async fn until_healed(cluster: &mut Cluster, number: usize, old: &str) -> String {
     let id = poll::until("the member votes under a new id", READY_LIMIT, async || {
         assert!(cluster.is_running(number), "it has stopped");
@@ -176,7 +181,8 @@ async fn until_healed(cluster: &mut Cluster, number: usize, old: &str) -> String
     id
 }
 
-/// Flips a bit of the test's value in the store of a child process. The store's copy is recognized by the length before its key, which the copies in the log lack (`src/store/version.rs`).
+/// Flips a bit of the test's value in the store of a child process. The store's copy is recognized
+/// by the length before its key, which the copies in the log lack (`src/store/version.rs`).
 fn flip_in_memory(process: u32) {
     let len_bytes = (KEY.len() + VALUE.len() + size_of::<u16>()) as u64;
     let version = [&len_bytes.to_le_bytes(), KEY.as_bytes(), VALUE.as_bytes()].concat();
@@ -191,7 +197,8 @@ fn flip_in_memory(process: u32) {
         let start = bounds.next().expect("a start");
         let end = bounds.next().expect("an end");
         for page in (start..end).step_by(page_bytes) {
-            // The allocator reserves gigabytes, so skip pages that are not resident. The highest bit of a pagemap entry is set for a resident page.
+            // The allocator reserves gigabytes, so skip pages that are not resident. The highest
+            // bit of a pagemap entry is set for a resident page.
             let mut entry = [0; 8];
             let at = page / page_bytes as u64 * 8;
             if pagemap.read_exact_at(&mut entry, at).is_err() || i64::from_ne_bytes(entry) >= 0 {

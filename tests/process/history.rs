@@ -151,7 +151,8 @@ async fn commands_read_a_large_revision_in_parts() -> TestResult {
     let listed = cli::at(addr, "undo --list").await.ok();
     assert!(listed.ends_with(&format!("{revision}\t0 puts\t{KEYS} deletes\ta/00\n")), "{listed}");
 
-    // Measure the watch's peak memory when it prints its first change. It must not have loaded the whole revision by then.
+    // Measure the watch's peak memory when it prints its first change. It must not have loaded the
+    // whole revision by then.
     let peak_bytes = async |flags: &str| {
         let line = format!("watch a/ --prefix --revision {revision} --endpoints {addr}{flags}");
         let mut watch = cli::command(&line).stdout(Stdio::piped()).spawn()?;

@@ -1,4 +1,5 @@
-//! Tests HTTP/2 flow control frame by frame, because particular clients and proxies depend on its details.
+//! Tests HTTP/2 flow control frame by frame, because particular clients and proxies depend on its
+//! details.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -32,7 +33,8 @@ const CANCEL: [u8; 4] = [0, 0, 0, 8];
 
 const DEFAULT_WINDOW_BYTES: i64 = 65_535;
 const FRAME_BYTES: usize = 16 << 10;
-/// The size of a request's first part: enough for the server to see that the request is large, and less than any flow-control window.
+/// The size of a request's first part: enough for the server to see that the request is large, and
+/// less than any flow-control window.
 const START_BYTES: usize = 4_000;
 /// The setting INITIAL_WINDOW_SIZE = 0, with which a client accepts no response data.
 const NO_WINDOW: &[u8] = b"\0\x04\0\0\0\0";
@@ -53,7 +55,8 @@ async fn plain_uploads_get_their_window_without_a_change_of_the_settings() {
         assert_eq!(client.streams[&id].head, Some(NO_CONTENT));
     }
 
-    // The initial window must never change: httpx fails if it shrinks, and Java's client hangs if it grows.
+    // The initial window must never change: httpx fails if it shrinks, and Java's client hangs if
+    // it grows.
     assert_eq!(client.first_windows, [DEFAULT_WINDOW_BYTES]);
 }
 
@@ -84,7 +87,8 @@ async fn the_grpc_window_shrinks_once_and_no_frame_comes_between_two_calls() {
         client.finish(id, rest);
         assert!(!client.streams[&id].body.is_empty(), "{value_bytes} bytes were refused");
 
-        // The response to the first ping may precede other frames of the same event-loop iteration, so ping twice.
+        // The response to the first ping may precede other frames of the same event-loop iteration,
+        // so ping twice.
         let frames = client.frames;
         client = client.acknowledged();
         client.ping();
@@ -115,7 +119,8 @@ async fn data_after_a_reset_ends_no_connection_and_takes_none_of_its_window() {
     let mut client = Connection::open(&cluster, b"").acknowledged();
     let request = set(100_000);
 
-    // grpc-java resets a call at its deadline, and may then send more data for it. Pause the server, so that these frames arrive just as the server ends the call itself.
+    // grpc-java resets a call at its deadline, and may then send more data for it. Pause the
+    // server, so that these frames arrive just as the server ends the call itself.
     let id = client.call_with("/api.KV/Set", b"\0\x0cgrpc-timeout\x04300m");
     client.send(id, &request[..START_BYTES], 0);
     client.ping();
@@ -142,7 +147,8 @@ async fn a_frozen_client_blocks_no_other_at_its_address() {
     let cluster = start(128).await;
     let mut other = Connection::open(&cluster, b"").acknowledged();
 
-    // The frozen client's requests fill this IP address's half of the request budget, and of the budget for waiting requests.
+    // The frozen client's requests fill this IP address's half of the request budget, and of the
+    // budget for waiting requests.
     let mut frozen = Connection::open(&cluster, b"").acknowledged();
     frozen.answers_pings = false;
     let request = set(500_000);
@@ -152,7 +158,8 @@ async fn a_frozen_client_blocks_no_other_at_its_address() {
     }
     frozen.ping();
 
-    // Without fair queueing among connections, these puts would wait until all requests of the frozen client have timed out.
+    // Without fair queueing among connections, these puts would wait until all requests of the
+    // frozen client have timed out.
     let puts = [4_000, 4_000, 1_000_000, 1_000_000].map(|it| (other.call("/api.KV/Set"), set(it)));
     for (id, request) in &puts {
         other.send(*id, &request[..START_BYTES], 0);
@@ -176,7 +183,8 @@ async fn a_proxy_that_stops_at_each_waiting_request_stalls_once() {
     let cluster = start(256).await;
     let mut proxy = Connection::open(&cluster, b"").acknowledged();
 
-    // Like HAProxy, this proxy forwards nothing more until the server has granted a window to its latest request.
+    // Like HAProxy, this proxy forwards nothing more until the server has granted a window to its
+    // latest request.
     let request = set(1_000_000);
     let mut ids = Vec::new();
     for _ in 0..30 {
@@ -218,7 +226,8 @@ async fn a_client_that_ignores_its_windows_stays_within_the_budgets() {
     assert!(rejected > 250, "{rejected} were refused");
     drop(client);
 
-    // The client grants no window, so the server cannot send its responses, and must stop reading further messages.
+    // The client grants no window, so the server cannot send its responses, and must stop reading
+    // further messages.
     let create = WatchCreateRequest { key: vec![b'k'; 4_000].into(), ..Default::default() };
     let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let get = pipeline_call::Request::Get(GetRequest { key: "k".repeat(100), stale: true });
@@ -259,7 +268,8 @@ fn set(value_bytes: usize) -> Bytes {
     framed(&SetRequest { key: "k".into(), value: vec![7; value_bytes].into() }.encode_to_vec())
 }
 
-/// Sends puts of 1 MB like a proxy with a full buffer: no put continues until the server has granted a window to each put or rejected it. Returns the number of puts that succeed.
+/// Sends puts of 1 MB like a proxy with a full buffer: no put continues until the server has
+/// granted a window to each put or rejected it. Returns the number of puts that succeed.
 fn burst_behind_proxy(cluster: &Cluster, puts: usize) -> usize {
     let mut proxy = Connection::open(cluster, b"").acknowledged();
     let request = set(1_000_000);
@@ -367,7 +377,8 @@ impl Connection {
         self.first_windows.last().expect("the server has sent one") + self.streams[&id].credit_bytes
     }
 
-    /// Sends `bytes` regardless of the stream's window, unless the server resets the stream. The last frame has `flags`.
+    /// Sends `bytes` regardless of the stream's window, unless the server resets the stream. The
+    /// last frame has `flags`.
     fn send(&mut self, id: u32, mut bytes: &[u8], flags: u8) {
         while !self.streams[&id].is_reset {
             let (frame, rest) = bytes.split_at(bytes.len().min(FRAME_BYTES));

@@ -1,10 +1,11 @@
-//! Tests the import of etcd's snapshots. The script `tests/fixtures/import/record` created the snapshots, and recorded etcd's responses for comparison.
+//! Tests the import of etcd's snapshots. The script `tests/fixtures/import/record` created the
+//! snapshots, and recorded etcd's responses for comparison.
 
 use std::fs::{self, File};
 use std::io::Cursor;
 use std::path::Path;
 
-use mokv::backup::{VerifiedBackup, BackupError, BackupFormat, RestoreTarget};
+use mokv::backup::{BackupError, BackupFormat, RestoreTarget, VerifiedBackup};
 use mokv::storage::SnapshotPart;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_test_support::backup::first_watched_write;
@@ -278,7 +279,10 @@ fn keys_beyond_the_memory_are_rejected() {
     let file = fixture("member.db");
     let import = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
     let mut import = import.expect("it is intact");
-    let target = |memory_bytes| RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
+    let target = |memory_bytes| RestoreTarget {
+        memory_bytes,
+        ..RestoreTarget::unlimited(BackupFormat::Mokv)
+    };
     let error = import.plan(&target(16 << 10)).expect_err("one value and its key have 13 KB");
     assert!(error.to_string().contains("raise --max-memory-bytes"), "{error}");
     import.plan(&target(32 << 10)).expect("the keys fit");
@@ -306,7 +310,8 @@ fn no_corruption_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
 }
 
 fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, BackupError> {
-    let backup = VerifiedBackup::open(Cursor::new(file.to_vec()), true, max_memory_bytes, &|_, _, _| {})?;
+    let backup =
+        VerifiedBackup::open(Cursor::new(file.to_vec()), true, max_memory_bytes, &|_, _, _| {})?;
     backup.restore(&RestoreTarget::unlimited(BackupFormat::Mokv), |_, _, _| {})?.1.collect()
 }
 
@@ -330,7 +335,8 @@ fn recorded(name: &str) -> Vec<(Value, String, Value, Value)> {
 fn compare(name: &str, cluster: &Cluster) {
     let comparable = |mut response: Value| {
         response["header"] = response["header"]["revision"].take();
-        // Only the gateways of etcd before 3.6 repeat the message in the field `error`, so ignore that field.
+        // Only the gateways of etcd before 3.6 repeat the message in the field `error`, so ignore
+        // that field.
         response["error"].take();
         response["TTL"] =
             response["TTL"].as_str().map(|ttl| ttl.parse::<i64>().is_ok_and(|it| it > 3000)).into();

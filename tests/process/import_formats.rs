@@ -1,8 +1,9 @@
-//! Tests how `mokv import` handles leased keys and the files of other programs, and that the commands in its error messages work.
+//! Tests how `mokv import` handles leased keys and the files of other programs, and that the
+//! commands in its error messages work.
 
 use std::time::Duration;
 
-use mokv_test_support::cli::{self, FAILED, CommandResult, at, command};
+use mokv_test_support::cli::{self, CommandResult, FAILED, at, command};
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::site::{EtcdFlagsSite, base64};
 use mokv_test_support::skip;

@@ -1,10 +1,11 @@
-//! Tests which servers a cluster with access control admits, and when an empty server must not bootstrap a cluster.
+//! Tests which servers a cluster with access control admits, and when an empty server must not
+//! bootstrap a cluster.
 
 use std::fs;
 use std::path::Path;
 
 use mokv_test_support::auth::{self, PASSWORD};
-use mokv_test_support::cli::{self, FAILED, CommandResult};
+use mokv_test_support::cli::{self, CommandResult, FAILED};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::machine::{Machine, until_logged, until_ready};
 use mokv_test_support::poll::{self, ensure};
@@ -14,7 +15,8 @@ use rustix::process::Signal;
 
 const SECRET: &str = "the-secret-value";
 
-/// Starts a cluster in which only the first member has `bootstrap`, and no seeds, as users of the earlier Go implementation do. Then writes `SECRET` and enables access control.
+/// Starts a cluster in which only the first member has `bootstrap`, and no seeds, as users of the
+/// earlier Go implementation do. Then writes `SECRET` and enables access control.
 async fn start_with_auth(size: usize, settings: &str) -> Cluster {
     let (cluster, addr) = auth::start(size, settings).await;
     cli::at(&addr, &format!("set secret {SECRET}")).await.ok();
@@ -204,7 +206,8 @@ async fn servers_that_all_have_bootstrap_and_seeds_form_one_cluster() {
     cluster.wait_for_voters(&all).await;
 }
 
-/// Returns the flags of the server `b` without the `--initial-*` flags, which some tools drop after the first start.
+/// Returns the flags of the server `b` without the `--initial-*` flags, which some tools drop after
+/// the first start.
 fn remaining_flags(site: &EtcdFlagsSite) -> String {
     format!("--listen-client-urls http://{} --listen-peer-urls {}", site.addr('b'), url('b'))
 }

@@ -1,4 +1,5 @@
-//! Tests the server's log at trace level: each event is one line, and no line contains a client's keys or values.
+//! Tests the server's log at trace level: each event is one line, and no line contains a client's
+//! keys or values.
 
 use std::fs;
 
@@ -70,7 +71,8 @@ async fn handle_secrets(cluster: &mut Cluster) {
     wire::call(&cluster.nodes[1].rpc_addr, "/api.KV/Delete", &delete).await.expect("it answers");
 }
 
-/// Returns the forms in which the start of a secret could appear in a log: as text, and as the numbers that a `Vec<u8>` prints.
+/// Returns the forms in which the start of a secret could appear in a log: as text, and as the
+/// numbers that a `Vec<u8>` prints.
 fn printed_forms(secret: &str) -> [String; 2] {
     let start = &secret[..7];
     let numbers = format!("{:?}", start.as_bytes());

@@ -1,4 +1,5 @@
-//! Tests `mokv recover`, the forced recovery of a cluster that has lost its majority, on real servers.
+//! Tests `mokv recover`, the forced recovery of a cluster that has lost its majority, on real
+//! servers.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -10,7 +11,7 @@ use std::process::Stdio;
 
 use mokv::server::certificates::CertificateAuthority;
 use mokv_test_support::backup::revision_by_clock;
-use mokv_test_support::cli::{self, FAILED, CommandResult};
+use mokv_test_support::cli::{self, CommandResult, FAILED};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::files;
 use mokv_test_support::poll::{self, ensure};
@@ -109,7 +110,8 @@ async fn a_survivor_that_could_not_start_again_keeps_running() {
         recover().await.says(FAILED, problem);
     }
 
-    // The member's own ports do not count as taken, even at another address, because its restart frees them.
+    // The member's own ports do not count as taken, even at another address, because its restart
+    // frees them.
     fs::write(config, format!("{sound}listen-ip: 0.0.0.0\n")).unwrap();
     run("--dry-run").await.ok();
     fs::write(config, sound).unwrap();
@@ -125,7 +127,8 @@ async fn a_survivor_that_could_not_start_again_keeps_running() {
     assert_eq!(cluster.status(0).await.unwrap().keys, 1);
 }
 
-/// The command's end of the Unix socket between `mokv recover` and a member. It stands in for the command, so that the test can stop at any step.
+/// The command's end of the Unix socket between `mokv recover` and a member. It stands in for the
+/// command, so that the test can stop at any step.
 struct RecoverConnection(BufReader<UnixStream>);
 
 impl RecoverConnection {
@@ -143,7 +146,8 @@ async fn an_order_is_checked_again_and_ends_with_its_command() {
     let old = cluster.status(0).await.unwrap().cluster_id;
     cluster.kill(1);
 
-    // Bind the socket through a descriptor of its directory, because its full path may exceed the length limit for Unix sockets.
+    // Bind the socket through a descriptor of its directory, because its full path may exceed the
+    // length limit for Unix sockets.
     let dir = File::open(&cluster.nodes[0].data_dir).unwrap();
     let listener = UnixListener::bind(format!("/proc/self/fd/{}/recover.sock", dir.as_raw_fd()));
     let mut command = RecoverConnection(BufReader::new(listener.unwrap().accept().unwrap().0));
@@ -160,7 +164,8 @@ async fn an_order_is_checked_again_and_ends_with_its_command() {
     assert!(command.call(&order).to_string().contains("unknown key non-votre"));
     fs::write(config, sound).unwrap();
 
-    // Nothing listens on the command's socket any more, as if the command had given up. The member must cancel the recovery.
+    // Nothing listens on the command's socket any more, as if the command had given up. The member
+    // must cancel the recovery.
     assert_eq!(command.call(&order), json!({ "Ok": null }));
     poll::until("the order is cancelled", READY_LIMIT, async || {
         let output = cluster.nodes[0].output();
@@ -194,7 +199,8 @@ async fn a_survivor_with_etcds_flags_and_a_long_path_is_recovered_after_a_killed
     poll::until("the socket goes", READY_LIMIT, async || ensure(!socket.exists(), "it stays"))
         .await;
 
-    // The member makes a plan only after it has lacked a majority for longer than the election timeout, which grows on a busy machine.
+    // The member makes a plan only after it has lacked a majority for longer than the election
+    // timeout, which grows on a busy machine.
     poll::until("it has a plan", READY_LIMIT, async || {
         let ran = site.run(&format!("{line} --dry-run")).await;
         ensure(ran.stdout.contains("silent members:   b,c"), ran.stderr)

@@ -1,4 +1,5 @@
-//! Tests that unusual conditions on a machine, such as resource limits or odd file systems, neither crash a member nor make it lose data.
+//! Tests that unusual conditions on a machine, such as resource limits or odd file systems, neither
+//! crash a member nor make it lose data.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,8 +9,8 @@ use std::process::Stdio;
 use bytes::Bytes;
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
-use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::full_cluster::{fill, wait_for_space};
+use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::{cli, skip};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
@@ -263,7 +264,8 @@ async fn doctor_fails_on_a_filesystem_that_takes_no_data() {
 #[tokio::test]
 async fn a_leader_on_large_sectors_of_an_odd_device_sends_its_snapshot() {
     skip::unless!(skip::root(), skip::succeeds("loop devices", "losetup --find; mkfs.ext4 -V"));
-    // Unmounting detaches the loop device. In the mock of sysfs, minor device 0 has no `queue` directory, like a partition.
+    // Unmounting detaches the loop device. In the mock of sysfs, minor device 0 has no `queue`
+    // directory, like a partition.
     let script = r#"
         truncate --size=400M "$DATA.img"
         mkfs.ext4 -q -b 4096 "$DATA.img"

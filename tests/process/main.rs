@@ -1,6 +1,9 @@
 //! Tests real server processes: the executable that users run, on loopback and a real disk.
 //!
-//! Each test starts its own cluster. No test sleeps for a fixed time to get a result: it polls a condition, and at the deadline it fails with the condition and the servers' logs. By default clusters run one at a time, because some tests measure how long a failover takes. `tests/suites.mk` lists those tests, and runs the others concurrently.
+//! Each test starts its own cluster. No test sleeps for a fixed time to get a result: it polls a
+//! condition, and at the deadline it fails with the condition and the servers' logs. By default
+//! clusters run one at a time, because some tests measure how long a failover takes.
+//! `tests/suites.mk` lists those tests, and runs the others concurrently.
 //!
 //! `make process` and CI run these tests. `tests/smoke` has the few that `make test` runs, and
 //! `tests/long` those that take too long for CI.
@@ -76,6 +79,7 @@ mod bad_input;
 mod bad_start;
 mod bulk;
 mod cached_gets;
+mod call_logs;
 mod certificates;
 mod chaos;
 mod check;
@@ -89,12 +93,15 @@ mod crash;
 mod credentials;
 mod data_dir;
 mod dev;
+mod disk_space;
 mod endpoints;
 mod etcd_flags;
 mod etcd_settings;
+mod etcd_tools;
 mod everyday;
 mod executors;
 mod failover;
+mod fairness;
 mod file_modes;
 mod files;
 mod flood;
@@ -115,9 +122,7 @@ mod memory;
 mod migrate;
 mod mirror;
 mod namespaces;
-mod fairness;
 mod networks;
-mod call_logs;
 mod on_etcd;
 mod own_name;
 mod pause;
@@ -126,19 +131,17 @@ mod placement;
 mod quotas;
 mod recovery;
 mod releases;
-mod disk_space;
 mod salvage;
 mod same_flags;
 mod serving;
 mod settings;
 mod shutdown;
-mod user_errors;
 mod stale;
+mod startup_gate;
 mod systemd;
 mod tls;
-mod etcd_tools;
 mod typed_input;
 mod undo;
+mod user_errors;
 mod users;
-mod startup_gate;
 mod zeroing;

@@ -48,7 +48,8 @@ async fn three_members_become_five_and_three_again_under_load() {
         let addr = cluster.nodes[number].rpc_addr.clone();
         client.leave(&addr, false).await.expect("a member can leave");
         let mut process = cluster.take_process(number);
-        // A kubelet sends SIGTERM after the preStop hook. It is the first signal that the process gets, so the exit must still be graceful.
+        // A kubelet sends SIGTERM after the preStop hook. It is the first signal that the process
+        // gets, so the exit must still be graceful.
         process.signal(Signal::TERM);
         let status = poll::until_exit(&mut process, STOP_LIMIT).await;
         assert!(status.success(), "node-{number} left with {status}:\n{}", process.output());
@@ -89,7 +90,8 @@ async fn a_first_member_that_left_creates_no_second_cluster_and_can_join_again()
     let addr = cluster.nodes[0].rpc_addr.clone();
     cluster.client().leave(&addr, true).await.expect("a member can leave");
     assert!(poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await.success());
-    // Kill the other members. They have the first one as their seed, and would contact it and make it join.
+    // Kill the other members. They have the first one as their seed, and would contact it and make
+    // it join.
     cluster.kill_all();
 
     for start in 1..=3 {

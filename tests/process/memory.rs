@@ -39,7 +39,8 @@ async fn a_short_log_that_makes_much_history_is_replayed_within_the_limit() {
     }
     check_peaks(&cluster, "running");
     cluster.kill(0);
-    // Under `ulimit -d`, allocations beyond the limit fail, so the server would crash if the replay used too much memory.
+    // Under `ulimit -d`, allocations beyond the limit fail, so the server would crash if the replay
+    // used too much memory.
     let script = format!("ulimit -d {} && exec \"$@\"", limit_bytes() / 3 * 4 / KIB);
     let mut save = Command::new("sh");
     save.args(["-c", &script, "sh"]).arg(mokv()).args(["snapshot", "save", "--data-dir"]);

@@ -1,4 +1,5 @@
-//! Tests `mokv migrate` on endpoints where no etcd responds. `make migrate` tests it on a real etcd.
+//! Tests `mokv migrate` on endpoints where no etcd responds. `make migrate` tests it on a real
+//! etcd.
 
 use mokv_test_support::cli::at;
 use mokv_test_support::cluster::Cluster;

@@ -1,4 +1,5 @@
-//! Tests `mokv mirror` between two mökv clusters. The mirror's unit tests cover random faults, and `make move` covers etcd.
+//! Tests `mokv mirror` between two mökv clusters. The mirror's unit tests cover random faults, and
+//! `make move` covers etcd.
 
 use std::fs;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use futures_lite::future::poll_once;
 use mokv_client::{Client, PutRequest, TxnRequest};
 use mokv_test_support::auth;
-use mokv_test_support::cli::{self, FAILED, CommandResult};
+use mokv_test_support::cli::{self, CommandResult, FAILED};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::machine::until_logged;
 use mokv_test_support::poll::{self, ensure};
@@ -129,7 +130,8 @@ async fn the_writes_of_other_clients_stay_and_only_a_lost_put_is_a_failure() {
 
     from.set("app/1", "new").await.unwrap();
     let rejected = run(&source, &target, "app/").await;
-    rejected.says(FAILED, "only in the target: \"app/0\"\nmokv: different in the target: \"app/1\"");
+    rejected
+        .says(FAILED, "only in the target: \"app/0\"\nmokv: different in the target: \"app/1\"");
     run(&source, &target, "app/ --further keep")
         .await
         .says(FAILED, "give --differing keep or overwrite");
@@ -206,9 +208,12 @@ async fn neither_an_emptied_target_nor_a_source_that_has_lost_its_keys_and_histo
     target.kill(0);
     fs::remove_dir_all(&target.nodes[0].data_dir).unwrap();
     target.start_node(0);
-    wait_for_exit(mirror).await.says(FAILED, "the target: the cluster has gone back or was replaced");
+    wait_for_exit(mirror)
+        .await
+        .says(FAILED, "the target: the cluster has gone back or was replaced");
 
-    // Pause the mirror and restart the source to break the connection. Otherwise the deletes would reach the mirror through its socket buffer.
+    // Pause the mirror and restart the source to break the connection. Otherwise the deletes would
+    // reach the mirror through its socket buffer.
     let mut mirror = start(&source, &target, "app/").await;
     mirror.signal(Signal::STOP);
     source.kill(0);

@@ -19,7 +19,8 @@ fn namespaces() -> skip::Requirement {
     skip::succeeds("PID namespaces", &format!("{UNSHARE} true"))
 }
 
-/// A running shell script. `$MOKV` has the path of the executable, and `$MOKV_ENDPOINTS` the address of a server.
+/// A running shell script. `$MOKV` has the path of the executable, and `$MOKV_ENDPOINTS` the
+/// address of a server.
 struct Script {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -158,7 +159,9 @@ async fn a_keystroke_reaches_the_command_of_a_watch_once_and_ends_the_watch() {
     let cluster = Cluster::start(1).await;
     cluster.client().set("k", "v").await.expect("the server serves");
 
-    // Two signals that arrive together merge, which would hide a duplicate. So the watch is stopped until the command has handled the terminal's signal. The watch then forwards SIGINT and SIGQUIT before SIGUSR1.
+    // Two signals that arrive together merge, which would hide a duplicate. So the watch is stopped
+    // until the command has handled the terminal's signal. The watch then forwards SIGINT and
+    // SIGQUIT before SIGUSR1.
     let command = r#"count=0; trap 'count=$((count + 1))' INT QUIT; trap 'is_done=1' USR1
         kill -STOP $PPID; read line </dev/tty; echo "command: $line"
         until [ $count = 1 ]; do sleep 0.01; done; kill -USR1 $PPID; kill -CONT $PPID

@@ -1,4 +1,5 @@
-//! Tests servers in the network setups that etcd supports: odd host names, late DNS, IPv6, Unix sockets and self-signed certificates.
+//! Tests servers in the network setups that etcd supports: odd host names, late DNS, IPv6, Unix
+//! sockets and self-signed certificates.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -22,7 +23,8 @@ fn own_hosts_file() -> skip::Requirement {
     skip::succeeds("mount namespaces", &format!("{UNSHARE} mount --bind /dev/null /etc/hosts"))
 }
 
-/// Starts `mokv` with a private `/etc/hosts`, so that it resolves only the names in the file `NAME.hosts`.
+/// Starts `mokv` with a private `/etc/hosts`, so that it resolves only the names in the file
+/// `NAME.hosts`.
 fn start_with_names(machine: &Machine, name: &str, hosts: &str, arguments: &str) -> Process {
     fs::write(machine.path().join(format!("{name}.hosts")), hosts).expect("a file");
     fs::write(machine.path().join("nsswitch"), "hosts: files\n").expect("a file");

@@ -1,4 +1,5 @@
-//! Runs the `mokv` commands for keys against etcd 3.7 and 3.4, directly and through etcd's gRPC proxy. `make archive` provides those programs.
+//! Runs the `mokv` commands for keys against etcd 3.7 and 3.4, directly and through etcd's gRPC
+//! proxy. `make archive` provides those programs.
 
 use std::path::Path;
 use std::process::Command;
@@ -68,7 +69,8 @@ async fn use_keys(addr: &str, prefix: &str) {
     assert_eq!(run("list @").await.ok(), format!("{prefix}a\t2\n"));
     assert_eq!(run("get @a --stale").await.ok(), "2");
 
-    // The cluster's latest revision changed none of these keys, so the commands must end without an event at that revision.
+    // The cluster's latest revision changed none of these keys, so the commands must end without an
+    // event at that revision.
     for (line, count) in [("history @a", 2), ("history @b", 2), ("undo --list --prefix @", 4)] {
         assert_eq!(run(line).await.ok().lines().count(), count, "{line} with {prefix}");
     }

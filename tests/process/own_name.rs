@@ -1,4 +1,5 @@
-//! Tests that a server listens at each IP address of its host name, also when those addresses change.
+//! Tests that a server listens at each IP address of its host name, also when those addresses
+//! change.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -44,7 +45,8 @@ impl Network<'_> {
         command
     }
 
-    /// Runs a shell script in the namespace, with the path of `mokv` in `$0`, and returns its output.
+    /// Runs a shell script in the namespace, with the path of `mokv` in `$0`, and returns its
+    /// output.
     fn run(&self, script: &str) -> String {
         let output = self.command(script).output().expect("nsenter can be started");
         assert!(output.status.success(), "{script}: {output:?}");
@@ -199,7 +201,8 @@ async fn a_member_without_seeds_stays_isolated_while_it_can_only_bind_its_addres
     );
     until_ready(&second).await;
 
-    // Once the address is removed, the member looks like a copy of its directory on another machine.
+    // Once the address is removed, the member looks like a copy of its directory on another
+    // machine.
     drop(original);
     network.run("ip address del 10.0.0.1/32 dev lo");
     let report = network.run(&format!("\"$0\" doctor {first} || true"));
@@ -235,7 +238,8 @@ async fn a_member_without_seeds_stays_isolated_while_its_name_resolves_only_to_l
     until_ready(&both[1]).await;
     network.run("\"$0\" set key value --timeout 30s");
 
-    // The restarted member cannot be told apart from a clone of its machine, so it must not contact its peer.
+    // The restarted member cannot be told apart from a clone of its machine, so it must not contact
+    // its peer.
     drop(both);
     let _first = network.serve(first);
     let servers = poll::until("it answers", READY_LIMIT, async || {
@@ -265,12 +269,14 @@ async fn a_running_member_follows_its_name_to_other_addresses() {
     until_ready(&servers[1]).await;
     network.until_listening(&["10.0.0.1", "10.0.0.2", "[fd00::1]"]).await;
 
-    // The machine gets one of its name's addresses only later, and the other member's name disappears from DNS.
+    // The machine gets one of its name's addresses only later, and the other member's name
+    // disappears from DNS.
     network.set_names("10.0.0.2 n2\nfd00::2 n2\n");
     network.run("ip address add fd00::2 dev lo");
     network.until_listening(&["10.0.0.1", "10.0.0.2", "[fd00::1]", "[fd00::2]"]).await;
 
-    // The first member moves to a new address. At the removed addresses, it keeps only the sockets that it opened at its start.
+    // The first member moves to a new address. At the removed addresses, it keeps only the sockets
+    // that it opened at its start.
     network.run("ip address add 10.0.0.3 dev lo; for ip in 10.0.0.1/32 fd00::1; do ip address del $ip dev lo; done");
     network.set_names("10.0.0.3 n1\n10.0.0.2 n2\nfd00::2 n2\n");
     network.until_listening(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "[fd00::2]"]).await;

@@ -1,4 +1,5 @@
-//! Tests that a paused leader serves no stale read when it resumes, before it has learned that a new leader exists.
+//! Tests that a paused leader serves no stale read when it resumes, before it has learned that a
+//! new leader exists.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ async fn a_leader_that_was_paused_serves_no_stale_read() {
         let value = format!("round {round}");
         write_without(&cluster, leader, &value).await;
 
-        // Send the reads while the old leader is paused, so that they are in its sockets before any message of the new leader.
+        // Send the reads while the old leader is paused, so that they are in its sockets before any
+        // message of the new leader.
         let addr = cluster.nodes[leader].rpc_addr.clone();
         let reads: Vec<_> = (0..16)
             .map(|_| {
@@ -56,7 +58,8 @@ async fn write_without(cluster: &Cluster, paused: usize, value: &str) {
         ..Options::default()
     };
     poll::until("a write without the paused leader", READY_LIMIT, async || {
-        // Each attempt uses a new client, because a client that has cached the old leader would wait for it.
+        // Each attempt uses a new client, because a client that has cached the old leader would
+        // wait for it.
         let client = Client::new(addrs.clone(), options.clone())?;
         client.set("key", value.to_owned()).await
     })

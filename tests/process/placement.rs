@@ -68,7 +68,8 @@ async fn a_forced_standby_has_all_that_it_applied_and_fences_the_voters() {
     fs::write(config, fs::read_to_string(config).unwrap() + "force-new-cluster: true\n").unwrap();
     cluster.start_node(3);
 
-    // The other non-voter has kept running, and must be fenced first. Then the old voters restart, and must be fenced too.
+    // The other non-voter has kept running, and must be fenced first. Then the old voters restart,
+    // and must be fenced too.
     for former in [4, 0, 1, 2] {
         if former == 0 {
             (0..3).for_each(|voter| cluster.start_node(voter));

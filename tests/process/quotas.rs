@@ -1,4 +1,5 @@
-//! Tests prefix quotas and lease owners, from the view of an operator and of a team that uses the cluster.
+//! Tests prefix quotas and lease owners, from the view of an operator and of a team that uses the
+//! cluster.
 
 use std::fs;
 
@@ -120,7 +121,8 @@ async fn a_full_prefix_rejects_only_its_own_puts_and_shows_in_du_and_the_metrics
     let client = cluster.client();
     client.set("ads/1", vec![0; 767]).await.expect("it fits");
 
-    // Concurrent calls share a pipeline and a write group, in which only the put over the quota may fail.
+    // Concurrent calls share a pipeline and a write group, in which only the put over the quota may
+    // fail.
     let set = |key| client.set(key, vec![0; 200]);
     let (first, rejected, last) = tokio::join!(set("shop/1"), set("ads/2"), set("other"));
     assert!(first.is_ok() && last.is_ok(), "{first:?}, {last:?}");

@@ -77,7 +77,8 @@ async fn a_bumped_etcdutl_restore_gets_a_revision_from_the_clock_once() {
     let first = revision(&site, 'a');
     assert!((earliest..=revision_by_clock()).contains(&first), "{first}");
 
-    // These members start later, so their clocks would give a higher revision. The cluster must keep the first one.
+    // These members start later, so their clocks would give a higher revision. The cluster must
+    // keep the first one.
     "ca".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_voters("abc").await;
     for name in "abc".chars() {
@@ -147,7 +148,8 @@ async fn the_tools_of_etcd_copy_roll_back_and_empty_a_member_by_its_folder() {
     site.until_ready("a").await;
     assert!(site.get('a', "key", 0).is_empty() && cluster_id(&site, 'a') != former);
 
-    // A supervisor has restarted the server between `rm` and `mv`, so `mv` puts the backup inside a new `member` directory.
+    // A supervisor has restarted the server between `rm` and `mv`, so `mv` puts the backup inside a
+    // new `member` directory.
     shell(&mut site, "mkdir -p member/snap; touch member/snap/db; mv member a.etcd/member");
     assert!(site.until_exit('a').await.1.contains("one folder too deep"));
 }
@@ -159,7 +161,8 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     ["old", "new"].into_iter().for_each(|value| site.put('a', "kept", value));
     let former = cluster_id(&site, 'a');
 
-    // A member may acknowledge a committed write before its own disk has it. Stop it cleanly, so that the write is stored.
+    // A member may acknowledge a committed write before its own disk has it. Stop it cleanly, so
+    // that the write is stored.
     site.servers.get_mut(&'a').expect("it runs").signal(Signal::TERM);
     site.until_exit('a').await;
     site.start('a', "a", FORCE);
@@ -254,7 +257,8 @@ async fn a_directory_at_a_new_address_stays_isolated_until_member_update_names_i
 async fn both_formats_have_history_leases_and_users_and_convert_into_each_other() {
     let mut site = EtcdFlagsSite::bootstrap("a", "--bcrypt-cost 4").await;
     site.ok('a', "lease/grant", &json!({ "ID": -7, "TTL": 1000 }));
-    // Write the keys in descending order, so that the order of the compacted keys differs from the order of their revisions.
+    // Write the keys in descending order, so that the order of the compacted keys differs from the
+    // order of their revisions.
     (0..3000).rev().step_by(100).for_each(|first| {
         let put = |n| json!({ "request_put": { "key": base64(format!("k{}", first - n)), "value": "dg==" } });
         site.ok('a', "kv/txn", &json!({ "success": Vec::from_iter((0..100).map(put)) }));
@@ -316,7 +320,8 @@ async fn a_restore_keeps_the_newest_history_that_fits() {
         site.until_ready("b").await;
         let kept =
             Vec::from_iter((2..50).filter(|revision| site.get('b', "key", *revision) != COMPACTED));
-        // The history may use three quarters of the memory limit, which is enough for fifteen values.
+        // The history may use three quarters of the memory limit, which is enough for fifteen
+        // values.
         assert_eq!(kept, Vec::from_iter(35..50), "{file}");
         assert!(site.get('b', "key", 35).trim_start().starts_with("35 "));
     }

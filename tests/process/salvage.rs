@@ -1,4 +1,5 @@
-//! Tests salvage: recovering a running cluster from its last copy of the data when that copy is corrupt.
+//! Tests salvage: recovering a running cluster from its last copy of the data when that copy is
+//! corrupt.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

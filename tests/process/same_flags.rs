@@ -101,7 +101,8 @@ async fn listeners_may_bind_another_address_than_the_one_to_dial() {
     assert!(servers.iter().all(|server| server.rpc_addr.starts_with("127.0.0.2:")), "{servers:?}");
 }
 
-/// Returns servers that are not started yet. Each has all of them as its seeds, and the extra settings `more`.
+/// Returns servers that are not started yet. Each has all of them as its seeds, and the extra
+/// settings `more`.
 fn with_same_settings(size: usize, more: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     for _ in 0..size {

@@ -1,4 +1,5 @@
-//! Tests that a member which cannot serve fails every health probe, and rejects calls so that clients try another member.
+//! Tests that a member which cannot serve fails every health probe, and rejects calls so that
+//! clients try another member.
 
 use std::fs;
 

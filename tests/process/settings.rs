@@ -1,4 +1,5 @@
-//! Tests the effect of each setting that no other test module covers, and checks that every setting has a test.
+//! Tests the effect of each setting that no other test module covers, and checks that every setting
+//! has a test.
 
 use std::fs;
 use std::io::{Read, Write};

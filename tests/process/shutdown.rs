@@ -1,4 +1,5 @@
-//! Tests SIGTERM and transfers of leadership: the leader hands over, and clients can finish their calls.
+//! Tests SIGTERM and transfers of leadership: the leader hands over, and clients can finish their
+//! calls.
 
 use std::os::unix::process::ExitStatusExt;
 use std::sync::{Arc, Mutex};
@@ -12,9 +13,11 @@ use mokv_test_support::{grpc, poll};
 use rustix::process::Signal;
 use tokio::net::TcpStream;
 
-/// The time limit for an exit that does not wait for clients. It is far below the drain timeout of ten seconds.
+/// The time limit for an exit that does not wait for clients. It is far below the drain timeout of
+/// ten seconds.
 const AT_ONCE: Duration = Duration::from_secs(2);
-/// The time limit for a new leader. A leadership transfer is faster than this, and an election after a timeout is slower.
+/// The time limit for a new leader. A leadership transfer is faster than this, and an election
+/// after a timeout is slower.
 const HANDED_OVER_LIMIT: Duration = Duration::from_millis(500);
 
 #[tokio::test]
@@ -102,7 +105,8 @@ async fn the_second_signal_ends_a_server_that_waits_for_its_clients() {
     drop(stalled);
 }
 
-/// Starts a list call whose client never releases its flow-control window, so that the response stalls.
+/// Starts a list call whose client never releases its flow-control window, so that the response
+/// stalls.
 async fn stalled_list(addr: &str) -> (h2::RecvStream, tokio::task::JoinHandle<()>) {
     let socket = TcpStream::connect(addr).await.expect("the server listens");
     let (sender, connection) = h2::client::handshake(socket).await.expect("it speaks HTTP/2");

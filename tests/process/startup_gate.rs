@@ -21,7 +21,8 @@ const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0sentinel";
 /// Returns a stopped cluster of three, whose first member is restored and needs the others.
 async fn restored(authority: &CertificateAuthority) -> Cluster {
     let mut cluster = Cluster::empty();
-    cluster.settings = ClusterTlsFiles::new(&cluster, authority).settings() + "tls-allow-plaintext: true\n";
+    cluster.settings =
+        ClusterTlsFiles::new(&cluster, authority).settings() + "tls-allow-plaintext: true\n";
     let mut cluster = cluster.grow(3).await;
     let file = cluster.directory().join("backup.mokv").display().to_string();
     run(&["snapshot", "save", &file, "--endpoints", &cluster.nodes[0].rpc_addr]).await;
@@ -45,7 +46,8 @@ async fn restored(authority: &CertificateAuthority) -> Cluster {
     cluster
 }
 
-/// Returns a TLS client whose ClientHello resembles that of grpc-go: it offers only HTTP/2, and lacks the signalling cipher suite by which the server recognizes rustls.
+/// Returns a TLS client whose ClientHello resembles that of grpc-go: it offers only HTTP/2, and
+/// lacks the signalling cipher suite by which the server recognizes rustls.
 fn like_go(authority: &CertificateAuthority) -> ClientConnection {
     let mut roots = RootCertStore::empty();
     roots
@@ -78,7 +80,8 @@ fn assert_answers_ping(stream: &mut (impl Read + Write)) {
 }
 
 #[tokio::test]
-async fn grpc_clients_wait_on_one_connection_through_a_restore_while_mokv_and_probes_get_responses() {
+async fn grpc_clients_wait_on_one_connection_through_a_restore_while_mokv_and_probes_get_responses()
+{
     let authority = CertificateAuthority::new("authority").expect("an authority");
     let mut cluster = restored(&authority).await;
     cluster.start_node(0);

@@ -1,4 +1,6 @@
-//! Tests servers and archivers in the environment that systemd gives them: read-only and private directories, a system call filter, and the journal. The tests set these up themselves, so they need no systemd.
+//! Tests servers and archivers in the environment that systemd gives them: read-only and private
+//! directories, a system call filter, and the journal. The tests set these up themselves, so they
+//! need no systemd.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -17,8 +19,8 @@ use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 use rustix::process::Signal;
 
-/// Calls that `SystemCallFilter=@system-service ~@privileged ~@resources` forbids: all of `@resources`, and those
-/// of `@privileged` that change owners and users.
+/// Calls that `SystemCallFilter=@system-service ~@privileged ~@resources` forbids: all of
+/// `@resources`, and those of `@privileged` that change owners and users.
 const HARDENED: [i64; 17] = [
     libc::SYS_ioprio_set,
     libc::SYS_mbind,
@@ -78,7 +80,8 @@ fn start(command: &mut Command, log: &Path) -> Process {
     Process::spawn(command, log).expect("mokv can be started")
 }
 
-/// Starts a command under a seccomp filter that kills it at a `forbidden` call, like a unit without `SystemCallErrorNumber`.
+/// Starts a command under a seccomp filter that kills it at a `forbidden` call, like a unit without
+/// `SystemCallErrorNumber`.
 fn start_filtered(forbidden: &[i64], command: &mut Command, log: &Path) -> Process {
     seccomp::killing(forbidden, || start(command.env("INVOCATION_ID", "1"), log))
 }
@@ -152,7 +155,8 @@ async fn a_read_only_directory_is_named_with_the_option_of_the_unit() {
     let logs = cluster.directory().join("logs");
     let audited = format!("serve --audit-log {}/audit.log", logs.display());
 
-    // The start with the audit log leaves a lock file, so the last start covers opening an existing one.
+    // The start with the audit log leaves a lock file, so the last start covers opening an existing
+    // one.
     let data = &node.data_dir;
     for (dir, line) in [(data, "serve"), (data, "doctor"), (&logs, &*audited), (data, "serve")] {
         let mut command = command_after(READ_ONLY, dir, line, node);
@@ -190,7 +194,8 @@ async fn a_filter_disables_only_the_features_whose_calls_it_forbids() {
     skip::unless!(skip::io_uring());
     let cluster = one_node("");
     let node = &cluster.nodes[0];
-    // Under a CPU quota, a server pins its threads only if it may use few cores. Restrict this thread to one core, which the server inherits.
+    // Under a CPU quota, a server pins its threads only if it may use few cores. Restrict this
+    // thread to one core, which the server inherits.
     let mut one_core = CpuSet::new();
     one_core.set(sched_getcpu().expect("it runs on one")).expect("it exists");
     sched_setaffinity(Pid::from_raw(0), &one_core).expect("it may use that core");

@@ -1,4 +1,5 @@
-//! Tests clusters with TLS: the change from plaintext, certificate rotation under load, and the rejection of untrusted peers.
+//! Tests clusters with TLS: the change from plaintext, certificate rotation under load, and the
+//! rejection of untrusted peers.
 
 use std::fs;
 use std::sync::Arc;
@@ -45,7 +46,8 @@ async fn until_all_have_reloaded(cluster: &Cluster, times: usize) {
 #[tokio::test]
 async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a_failed_write() {
     let mut cluster = Cluster::start(3).await;
-    let [old, new] = ["old", "new"].map(|name| CertificateAuthority::new(name).expect("an authority"));
+    let [old, new] =
+        ["old", "new"].map(|name| CertificateAuthority::new(name).expect("an authority"));
     let files = ClusterTlsFiles::new(&cluster, &old);
     let ledger = Arc::default();
     let writers = Writers::start(&ledger, &cluster.client(), "plaintext", 4);
@@ -57,7 +59,8 @@ async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a
     let writers = Writers::start(&ledger, &cluster.client(), "encrypted", 4);
     restart_with(&mut cluster, &files.settings()).await;
 
-    // Each step is compatible with the previous one, because the servers do not reload at the same time.
+    // Each step is compatible with the previous one, because the servers do not reload at the same
+    // time.
     let old_key = fs::read_to_string(files.dir.join("gossip.key")).expect("it was written");
     let new_key = gossip_key();
     let steps: [&dyn Fn(); 6] = [
@@ -69,7 +72,8 @@ async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a
         &|| files.write("gossip.key", &new_key),
     ];
     let failures = || ledger.lock().expect("no writer panicked").failures();
-    // Count only new failures, because the restarts above may have left the outcome of a write unknown.
+    // Count only new failures, because the restarts above may have left the outcome of a write
+    // unknown.
     let failures_before = failures();
     for (done, step) in steps.iter().enumerate() {
         step();
@@ -77,7 +81,8 @@ async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a
         writers.wait_for_acks(100).await;
     }
     assert_eq!(failures(), failures_before);
-    // Restart, so that new connections use the new certificate. Allow plaintext again, because the final check uses it.
+    // Restart, so that new connections use the new certificate. Allow plaintext again, because the
+    // final check uses it.
     restart_with(&mut cluster, &(files.settings() + "tls-allow-plaintext: true\n")).await;
     writers.wait_for_acks(100).await;
     writers.stop().await;
@@ -103,11 +108,13 @@ async fn neither_an_untrusted_server_nor_a_client_can_join_or_send_peer_messages
     cluster.wait_for_voters(&[0, 1]).await;
     // Health probes must work without a client certificate, because Kubernetes sends none.
     for service in ["startup", "readiness", "liveness"] {
-        let response = http_get(&cluster.nodes[0].metrics_addr, &format!("/health/{service}")).await;
+        let response =
+            http_get(&cluster.nodes[0].metrics_addr, &format!("/health/{service}")).await;
         assert!(response.starts_with("HTTP/1.1 200"), "{service}: {response}");
     }
 
-    // Every peer message, such as a leave, a removal or a newer term, needs a peer connection or a gossip push-pull. So a server that is denied both can send none of them.
+    // Every peer message, such as a leave, a removal or a newer term, needs a peer connection or a
+    // gossip push-pull. So a server that is denied both can send none of them.
     let of_user = files.dir.join("user");
     fs::create_dir_all(&of_user).expect("the test's directory is writable");
     let theirs = ClusterTlsFiles { dir: of_user };

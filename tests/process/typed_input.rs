@@ -154,7 +154,8 @@ async fn empty_endpoints_do_not_mean_this_machine() {
     let mut delete = command("delete k");
     run(delete.env("MOKV_ENDPOINTS", ""), b"").await.says(2, "MOKV_ENDPOINTS is empty");
 
-    // A flag overrides the empty variable, and a command that contacts no cluster needs no endpoints.
+    // A flag overrides the empty variable, and a command that contacts no cluster needs no
+    // endpoints.
     run(delete.args(["--endpoints", &cluster.nodes[0].rpc_addr]), b"").await.ok();
     run(command("version").env("MOKV_ENDPOINTS", ""), b"").await.ok();
 
@@ -200,8 +201,10 @@ async fn a_closed_pipe_hides_no_failure() {
 #[tokio::test]
 async fn tls_files_may_have_marks_and_comments_and_a_failed_handshake_names_its_cause() {
     let mut cluster = Cluster::empty();
-    let [ours, other] = ["ours", "other"].map(|name| CertificateAuthority::new(name).expect("an authority"));
-    cluster.settings = ClusterTlsFiles::new(&cluster, &ours).settings() + "tls-client-cert-auth: true\n";
+    let [ours, other] =
+        ["ours", "other"].map(|name| CertificateAuthority::new(name).expect("an authority"));
+    cluster.settings =
+        ClusterTlsFiles::new(&cluster, &ours).settings() + "tls-client-cert-auth: true\n";
     let dir = cluster.directory().join("tls");
     for path in ["ca.crt", "tls.crt", "tls.key", "gossip.key"].map(|name| dir.join(name)) {
         let text = fs::read_to_string(&path).expect("it was written").replace('\n', "\r\n");

@@ -15,7 +15,8 @@ type TestResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// The undo plan for the bad write of [`UndoSetup::make_bad_write`], from a source that contains that write's changes.
+/// The undo plan for the bad write of [`UndoSetup::make_bad_write`], from a source that contains
+/// that write's changes.
 const PLAN: &str = "\
 delete\ta/added\t
 update\ta/changed\tgood
@@ -63,7 +64,8 @@ impl UndoSetup {
         Ok(leases)
     }
 
-    /// Makes the bad write that the tests undo, followed by some other writes. Returns the revision of the bad write.
+    /// Makes the bad write that the tests undo, followed by some other writes. Returns the revision
+    /// of the bad write.
     async fn make_bad_write(&self, revoked_lease: i64) -> TestResult<u64> {
         let bad_write = TxnRequest::new()
             .then(PutRequest::new("a/added", "bad"))
@@ -116,7 +118,10 @@ async fn a_revision_is_reverted_after_a_confirmation_and_later_writes_stay() -> 
     let undo = format!("undo --prefix a/ --revision {bad_revision}");
     let before = setup.keys().await;
     let listed = setup.run("undo --list --prefix a/").await.ok();
-    assert!(listed.contains(&format!("\n{bad_revision}\t2 puts\t5 deletes\ta/added\n")), "{listed}");
+    assert!(
+        listed.contains(&format!("\n{bad_revision}\t2 puts\t5 deletes\ta/added\n")),
+        "{listed}"
+    );
     assert_eq!(setup.run(&format!("{undo} --dry-run --yes")).await.ok(), PLAN);
     for answer in ["", "\n", "no\n"] {
         let rejected = cli::run(&mut setup.command(&undo), answer.as_bytes()).await;
@@ -132,7 +137,9 @@ async fn a_revision_is_reverted_after_a_confirmation_and_later_writes_stay() -> 
     partial.says(1, "put back 4 keys");
     partial.says(
         1,
-        &format!("`mokv undo --revision {bad_revision} --prefix=a/ --overwrite --drop-ended-leases --"),
+        &format!(
+            "`mokv undo --revision {bad_revision} --prefix=a/ --overwrite --drop-ended-leases --"
+        ),
     );
     assert_eq!(setup.keys().await, UNDONE);
     assert_eq!(setup.client.time_to_live(leases[0], true).await?.keys, ["a/leased"]);
@@ -140,7 +147,8 @@ async fn a_revision_is_reverted_after_a_confirmation_and_later_writes_stay() -> 
     setup.run("get b").await.says(3, "no value");
     setup.run(&undo).await.says(1, "3 keys were skipped");
 
-    let all = format!("undo --revision {bad_revision} --yes --overwrite --drop-ended-leases -o json");
+    let all =
+        format!("undo --revision {bad_revision} --yes --overwrite --drop-ended-leases -o json");
     let lines = setup.run(&all).await.ok();
     let last = r#"{"action":"create","encoding":"utf8","key":"b","revision":6,"value":"good"}"#;
     let json = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok();
@@ -163,7 +171,8 @@ async fn a_backup_in_either_format_replaces_a_compacted_history() -> TestResult 
     let deletes = plan(&format!("--to {}", bad_revision - 1)).await.ok();
     assert_eq!(deletes.matches("create\t").count(), 3, "{deletes}");
     assert!(!deletes.contains("update\t") && !deletes.contains("delete\t"), "{deletes}");
-    // A backup from before the bad write does not show which keys that write changed, so the plan skips additional keys.
+    // A backup from before the bad write does not show which keys that write changed, so the plan
+    // skips additional keys.
     let from_old = plan(&format!("--from old.mokv --until {bad_revision}")).await.ok();
     let extra =
         |line: &&str| line.starts_with("skip\ta/new") || line.starts_with("skip\ta/untouched");
@@ -192,7 +201,8 @@ async fn a_backup_in_either_format_replaces_a_compacted_history() -> TestResult 
         plan(&flags).await.says(code, cause);
     }
     setup.run("undo --to 2").await.says(2, "--prefix");
-    setup.run(&format!("undo --prefix a/ --from new.db --revision {bad_revision} -y"))
+    setup
+        .run(&format!("undo --prefix a/ --from new.db --revision {bad_revision} -y"))
         .await
         .says(1, "/new.db --overwrite");
     assert_eq!(setup.keys().await, UNDONE);
@@ -211,7 +221,8 @@ async fn a_key_stays_deleted_if_the_first_write_after_a_restore_has_deleted_it()
     start_from(&mut setup.cluster, &file, &[]).await;
     setup.cluster.client().delete("a/k").await?;
 
-    // The backup precedes the bad write, so only the cluster's history shows that the delete came after it.
+    // The backup precedes the bad write, so only the cluster's history shows that the delete came
+    // after it.
     let undo = format!("undo --prefix a/ --from old.mokv --until {bad_revision} --dry-run");
     assert_eq!(setup.run(&undo).await.ok(), "skip\ta/k\twritten later\n");
     Ok(())
@@ -337,14 +348,16 @@ async fn an_undo_of_deletes_fails_for_a_changed_key_but_not_for_a_newer_one() ->
 #[tokio::test]
 async fn a_revision_without_a_change_is_an_error() {
     use mokv::backup::{BackupFormat, save};
-    use mokv::types::{ClusterId, StoreFormat, HistoryStart, Revision, SnapshotMeta};
+    use mokv::types::{ClusterId, HistoryStart, Revision, SnapshotMeta, StoreFormat};
 
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     let path = cluster.directory().join("gap.mokv");
     let mut store = mokv::store::Store::new(0, false, 1);
-    store
-        .begin_load(Revision(5), Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(0) }));
+    store.begin_load(
+        Revision(5),
+        Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(0) }),
+    );
     store.finish_load();
     let mut file = std::fs::File::create(&path).expect("it is writable");
     save(&mut store, ClusterId(1), SnapshotMeta::default(), BackupFormat::Mokv, &mut file)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mokv_client::{PutRequest, TxnRequest};
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::{self, FAILED, CommandResult};
+use mokv_test_support::cli::{self, CommandResult, FAILED};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use serde_json::Value;
@@ -78,7 +78,10 @@ async fn a_mistyped_auth_command_exposes_no_keys_and_prints_no_password() {
 
     for mistyped_line in ["user add ann hunter2", "user passwd ann hunter2", "user add :hunter2"] {
         let rejected = run(cluster, mistyped_line, "").await;
-        assert!(rejected.code == Some(USAGE) && !rejected.stderr.contains("hunter2"), "{rejected:?}");
+        assert!(
+            rejected.code == Some(USAGE) && !rejected.stderr.contains("hunter2"),
+            "{rejected:?}"
+        );
     }
 }
 

@@ -84,7 +84,8 @@ async fn a_file_is_applied_once_and_again_after_all_passwords_change() {
     mokv(cluster, APPLY).await.says(5, "previous-password-file");
     assert_eq!(mokv(cluster, "auth status --user other:pw").await.ok(), status);
 
-    // This apply changes the caller's own password, and must still be able to revoke a permission afterwards.
+    // This apply changes the caller's own password, and must still be able to revoke a permission
+    // afterwards.
     write(cluster, "old", "one");
     let changed = POLICY.replace("readwrite", "read").replace("bob:", "bob: {password-file: new}");
     write(cluster, "users.yaml", &changed);

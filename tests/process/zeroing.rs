@@ -1,6 +1,8 @@
-//! Tests that a bulk load on a saturated disk does not outrun the zeroing of the log's next segment.
+//! Tests that a bulk load on a saturated disk does not outrun the zeroing of the log's next
+//! segment.
 //!
-//! The test checks the order of the server's writes, not their timing, so a busy machine cannot make it fail.
+//! The test checks the order of the server's writes, not their timing, so a busy machine cannot
+//! make it fail.
 
 use std::fs;
 use std::process::Command;
@@ -15,7 +17,8 @@ use tokio::task::JoinSet;
 const WRITERS: usize = 16;
 const VALUE_BYTES: usize = 100_000;
 
-/// A script that builds `slow_disk.c`, and writes a wrapper `server` that starts `$MOKV` with that library preloaded.
+/// A script that builds `slow_disk.c`, and writes a wrapper `server` that starts `$MOKV` with that
+/// library preloaded.
 const BUILD: &str = r#"cc -std=gnu23 -shared -fPIC -Wall -Werror -o slow_disk.so "$SOURCE"
 printf '#!/bin/sh\nLD_PRELOAD="%s/slow_disk.so" WRITES="%s/writes" MOKV_IO=epoll exec "%s" "$@"\n' "$PWD" "$PWD" "$MOKV" >server
 chmod +x server"#;

@@ -76,7 +76,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     generate_client(&out_dir.join("client"))
 }
 
-/// Writes the server's message types, and the descriptors that it needs for gRPC reflection and JSON.
+/// Writes the server's message types, and the descriptors that it needs for gRPC reflection and
+/// JSON.
 fn generate_server(dir: &Path) -> Result<(), Box<dyn Error>> {
     fs::create_dir_all(dir)?;
     let mut compiler = Compiler::new([PROTO_ROOT])?;

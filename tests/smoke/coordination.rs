@@ -9,7 +9,8 @@ use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
-/// A shell script that prints its lock's key and revision, and exits with the code that it reads from stdin.
+/// A shell script that prints its lock's key and revision, and exits with the code that it reads
+/// from stdin.
 const HOLDER: &str = "echo $MOKV_LOCK_KEY $MOKV_LOCK_REVISION; read code; exit $code";
 
 #[tokio::test]
@@ -49,7 +50,8 @@ async fn a_lock_and_its_queue_survive_a_killed_leader_and_fence_the_former_holde
     until_queued(other, 2).await;
     at(other, "set timer v --ttl 5").await.ok();
     cluster.kill(leader);
-    // Wait until the key `timer` expires. Without renewals, both leases of the lock would have expired by then.
+    // Wait until the key `timer` expires. Without renewals, both leases of the lock would have
+    // expired by then.
     at(other, "watch timer --revision 1 --limit 2").await.ok();
     let fenced = async || {
         let text = format!("create(\"{key}\") = \"{revision}\"\n\nput k v\n");

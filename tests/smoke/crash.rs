@@ -10,7 +10,8 @@ use mokv_test_support::workload::{WriteLedger, Writers, verify};
 /// The number of crashes in each test.
 const ROUNDS: usize = 3;
 const WRITERS: usize = 64;
-/// The number of acknowledged writes after a crash. Before a crash there are between this many and ten times as many.
+/// The number of acknowledged writes after a crash. Before a crash there are between this many and
+/// ten times as many.
 const ACKS: usize = 500;
 /// The time limit for writes to resume after the leader was killed.
 const RESUME_LIMIT: Duration = Duration::from_secs(1);

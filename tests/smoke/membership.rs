@@ -17,7 +17,8 @@ async fn a_member_that_lost_its_disk_comes_back_as_a_new_voter() {
     let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     let writers = Writers::start(&ledger, &cluster.client(), "wiped", WRITERS);
     writers.wait_for_acks(ACKS).await;
-    // Choose a follower other than the first member, which would bootstrap a new cluster if it lost its disk.
+    // Choose a follower other than the first member, which would bootstrap a new cluster if it lost
+    // its disk.
     let lost = if cluster.leader().await == 1 { 2 } else { 1 };
     let old_id = cluster.status(lost).await.expect("it answers").node_id;
 

@@ -51,7 +51,8 @@ pub async fn call(
     Err(text.unwrap_or_default().replace("%20", " "))
 }
 
-/// Makes a call that must succeed. Retries only if the call had no effect because there was no leader.
+/// Makes a call that must succeed. Retries only if the call had no effect because there was no
+/// leader.
 pub async fn send(addr: &str, method: Method, token: &str, request: impl Message) -> Bytes {
     send_encoded(addr, method, token, &request.encode_to_vec()).await
 }
@@ -125,7 +126,8 @@ pub async fn assert_lease_is_rejected(addr: &str, token: &str, id: i64) {
     );
 }
 
-/// Asserts that access control is on, and that alice has the permissions that [`add_users`] gave her.
+/// Asserts that access control is on, and that alice has the permissions that [`add_users`] gave
+/// her.
 pub async fn assert_auth_enforced(addr: &str, alice: &str) {
     let get = async |token, key: &str| {
         let range = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };

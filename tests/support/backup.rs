@@ -27,7 +27,8 @@ pub async fn start_from(cluster: &mut Cluster, file: &str, flags: &[&str]) {
     cluster.wait_for_voters(&cluster.running()).await;
 }
 
-/// Returns the revision at which a restore or a forced recovery would continue now: 100 times the milliseconds since the start of 2026.
+/// Returns the revision at which a restore or a forced recovery would continue now: 100 times the
+/// milliseconds since the start of 2026.
 pub fn revision_by_clock() -> u64 {
     let start = UNIX_EPOCH + Duration::from_secs(1_767_225_600);
     100 * start.elapsed().expect("the clock is set").as_millis() as u64

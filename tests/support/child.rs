@@ -3,10 +3,12 @@
 use std::env;
 use std::process::Command;
 
-/// Returns the command that runs the ignored test with the full name `name`. `wrapper` has the arguments that precede the test program, such as an `unshare` command.
+/// Returns the command that runs the ignored test with the full name `name`. `wrapper` has the
+/// arguments that precede the test program, such as an `unshare` command.
 ///
 /// # Panics
-/// Panics unless the command selects exactly that test. Without this check a wrong name would pass, because the harness succeeds if no test matches.
+/// Panics unless the command selects exactly that test. Without this check a wrong name would pass,
+/// because the harness succeeds if no test matches.
 pub fn ignored_test(wrapper: &[&str], name: &str) -> Command {
     let program = env::current_exe().expect("this program has a file");
     let selection = ["--exact", name, "--ignored"];

@@ -38,7 +38,8 @@ impl CommandResult {
     }
 }
 
-/// Returns a `mokv` command with the words of `line` as arguments, and without the test's environment variables.
+/// Returns a `mokv` command with the words of `line` as arguments, and without the test's
+/// environment variables.
 pub fn command(line: &str) -> Command {
     command_of(&mokv(), line.split(' '))
 }

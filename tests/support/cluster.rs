@@ -28,16 +28,19 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// The number of lines at the end of each server's log that a failed test prints.
 const LOG_TAIL_LINES: usize = 60;
 
-/// The process-wide lock that lets one test at a time run servers. All clusters of that test share the guard.
+/// The process-wide lock that lets one test at a time run servers. All clusters of that test share
+/// the guard.
 type ClusterLockGuard = MutexGuard<'static, ()>;
 
-/// Waits until no other thread has a cluster. A thread that already holds the lock shares its guard, because it would otherwise deadlock.
+/// Waits until no other thread has a cluster. A thread that already holds the lock shares its
+/// guard, because it would otherwise deadlock.
 fn acquire_cluster_lock() -> Rc<ClusterLockGuard> {
     static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
     thread_local!(static HELD_LOCK: RefCell<Weak<ClusterLockGuard>> = const { RefCell::new(Weak::new()) });
 
     HELD_LOCK.with_borrow(Weak::upgrade).unwrap_or_else(|| {
-        let cluster_lock = Rc::new(ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
+        let cluster_lock =
+            Rc::new(ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
         HELD_LOCK.set(Rc::downgrade(&cluster_lock));
         cluster_lock
     })
@@ -104,7 +107,8 @@ impl Cluster {
     /// Returns a cluster without members. Waits until no other test has one, unless
     /// `CONCURRENT_CLUSTERS` is set.
     pub fn empty() -> Cluster {
-        let cluster_lock = std::env::var_os("CONCURRENT_CLUSTERS").is_none().then(acquire_cluster_lock);
+        let cluster_lock =
+            std::env::var_os("CONCURRENT_CLUSTERS").is_none().then(acquire_cluster_lock);
         let directory = TempDir::with_prefix_in("cluster-", temporary_directory())
             .expect("the target directory is writable");
         Cluster {
@@ -123,7 +127,9 @@ impl Cluster {
         self.directory.as_ref().expect("it is taken only by drop").path()
     }
 
-    /// Writes the config file of a new member, in the format of the earlier Go implementation, and returns the member's number. The first member bootstraps. Each later one has all earlier members as its seeds.
+    /// Writes the config file of a new member, in the format of the earlier Go implementation, and
+    /// returns the member's number. The first member bootstraps. Each later one has all earlier
+    /// members as its seeds.
     pub fn add_node(&mut self) -> usize {
         let number = self.nodes.len();
         let name = format!("node-{number}");
@@ -262,7 +268,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until each of these members reports that exactly they are the voters, and that there is no learner.
+    /// Waits until each of these members reports that exactly they are the voters, and that there
+    /// is no learner.
     pub async fn wait_for_voters(&self, numbers: &[usize]) {
         let expected: Vec<&str> =
             numbers.iter().map(|number| self.nodes[*number].name.as_str()).collect();

@@ -20,9 +20,11 @@ pub struct RunningCommand {
 }
 
 impl RunningCommand {
-    /// Starts `line` with one member as its endpoint. Unless `script` is empty, it is passed as the shell command to run.
+    /// Starts `line` with one member as its endpoint. Unless `script` is empty, it is passed as the
+    /// shell command to run.
     pub fn start(cluster: &Cluster, member: usize, line: &str, script: &str) -> RunningCommand {
-        // Reset the signal dispositions. Under `nohup`, the command would otherwise inherit an ignored SIGHUP.
+        // Reset the signal dispositions. Under `nohup`, the command would otherwise inherit an
+        // ignored SIGHUP.
         let mut command = command_of("env".as_ref(), ["--default-signal"].iter());
         command.arg(mokv()).args(line.split(' '));
         command.args(["--endpoints", &cluster.nodes[member].rpc_addr]);

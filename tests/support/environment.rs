@@ -11,7 +11,8 @@ pub fn setting<T: FromStr>(name: &str, usual: T) -> T {
     env::var(name).map_or(usual, number)
 }
 
-/// Returns cargo's directory for the files of tests. Unlike `/tmp`, it is rarely a tmpfs, so tests use a real disk.
+/// Returns cargo's directory for the files of tests. Unlike `/tmp`, it is rarely a tmpfs, so tests
+/// use a real disk.
 pub fn temporary_directory() -> PathBuf {
     // Cargo gives `CARGO_TARGET_TMPDIR` only to test programs, not to their libraries.
     let build = option_env!("CARGO_BUILD_BUILD_DIR").or(option_env!("CARGO_TARGET_DIR"));

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::cluster::Cluster;
 
-/// Returns the path of the ballast file, which takes up space on a member's volume. The volume is mounted only in the member's namespace.
+/// Returns the path of the ballast file, which takes up space on a member's volume. The volume is
+/// mounted only in the member's namespace.
 pub fn ballast_of(cluster: &Cluster, number: usize) -> PathBuf {
     let data_dir = &cluster.nodes[number].data_dir;
     let root = PathBuf::from(format!("/proc/{}/root", cluster.nodes[number].id()));

@@ -12,7 +12,8 @@ const MAX_FAILURES: u32 = 8;
 /// The time limit for servers to use disk space that was freed.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
-/// Puts keys from the number `first` on until a put is rejected for lack of the resource `what`. Returns the number of that key.
+/// Puts keys from the number `first` on until a put is rejected for lack of the resource `what`.
+/// Returns the number of that key.
 pub async fn fill(client: &Client, first: u64, what: &str) -> u64 {
     let mut key = first;
     let mut failures = 0;

@@ -1,4 +1,5 @@
-//! Makes single gRPC calls over HTTP/2 without generated code, so that tests can send malformed calls.
+//! Makes single gRPC calls over HTTP/2 without generated code, so that tests can send malformed
+//! calls.
 
 use std::io;
 
@@ -70,7 +71,8 @@ pub async fn exchange(
     }
     let request = request.body(()).expect("the path and the headers are well formed");
     let (response, mut stream) = sender.ready().await?.send_request(request, false)?;
-    // A server may respond before it has read the body, and reset the stream, so a send error is not yet a failure.
+    // A server may respond before it has read the body, and reset the stream, so a send error is
+    // not yet a failure.
     let sent = stream.send_data(call.body.clone(), true);
     let response = response.await?;
     sent?;

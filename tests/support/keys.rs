@@ -47,7 +47,8 @@ pub async fn write_all(client: &Client, keys: u64) -> usize {
     repeated
 }
 
-/// Writes keys in one transaction, and retries until it is acknowledged. Returns the number of retries.
+/// Writes keys in one transaction, and retries until it is acknowledged. Returns the number of
+/// retries.
 async fn write_until_acknowledged(client: &Client, keys: Range<u64>) -> usize {
     let put = |i| {
         let key = key(i).into();
@@ -81,7 +82,8 @@ pub async fn delete_all(client: &Client) -> u64 {
     }
 }
 
-/// Overwrites keys for `time` at an ordinary rate. Returns the latency of each write, measured from its planned start, in ascending order.
+/// Overwrites keys for `time` at an ordinary rate. Returns the latency of each write, measured from
+/// its planned start, in ascending order.
 pub async fn overwrite(client: &Client, keys: u64, time: Duration) -> Vec<Duration> {
     let began = Instant::now();
     let writers = (0..OVERWRITERS).map(|writer| {

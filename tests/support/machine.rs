@@ -42,7 +42,8 @@ impl Machine {
     /// Starts a server with the flags of etcd.
     pub fn start(&self, name: &str, flags: &str) -> Process {
         let mut command = Command::new(self.path().join("etcd"));
-        // Settings that only mökv has are passed as environment variables, because etcd has no flags for them.
+        // Settings that only mökv has are passed as environment variables, because etcd has no
+        // flags for them.
         let (variables, flags): (Vec<_>, Vec<_>) =
             flags.split_whitespace().partition(|word| word.starts_with("MOKV_"));
         command.args(flags).envs(variables.iter().filter_map(|word| word.split_once('=')));

@@ -1,4 +1,5 @@
-//! Starts clusters with a memory limit, writes to them, and checks the peaks of their resident memory.
+//! Starts clusters with a memory limit, writes to them, and checks the peaks of their resident
+//! memory.
 //!
 //! The limit is 192 MiB, unless `MOKV_MEMORY_MIB` is set.
 

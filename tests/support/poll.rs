@@ -27,7 +27,8 @@ pub async fn until<T, E: Debug>(
     }
 }
 
-/// Returns `Ok` if the condition `holds`, or else `Err(seen)`, which `until` prints at its deadline.
+/// Returns `Ok` if the condition `holds`, or else `Err(seen)`, which `until` prints at its
+/// deadline.
 pub fn ensure<E>(holds: bool, seen: E) -> Result<(), E> {
     if holds { Ok(()) } else { Err(seen) }
 }

@@ -1,6 +1,9 @@
 //! Reserves ports for servers on loopback, so that concurrent test runs do not collide.
 //!
-//! A process locks a block of ports by binding an abstract Unix socket that is named after the block. Like a port, that name belongs to the network namespace and needs no privilege, and the kernel frees it when the process exits. `tests/tools/python/sandbox.py` locks its ports in the same way.
+//! A process locks a block of ports by binding an abstract Unix socket that is named after the
+//! block. Like a port, that name belongs to the network namespace and needs no privilege, and the
+//! kernel frees it when the process exits. `tests/tools/python/sandbox.py` locks its ports in the
+//! same way.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -9,9 +12,11 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::{Mutex, PoisonError};
 
-/// The ports for tests. They are below Linux's ephemeral ports (32768 and up), so no outgoing connection takes one while its server restarts. `tests/interop/etcd/cluster` uses lower ports.
+/// The ports for tests. They are below Linux's ephemeral ports (32768 and up), so no outgoing
+/// connection takes one while its server restarts. `tests/interop/etcd/cluster` uses lower ports.
 const PORTS: Range<u16> = 16_000..32_700;
-/// The number of ports under one lock. A lock for each port would exceed the usual limit on open files.
+/// The number of ports under one lock. A lock for each port would exceed the usual limit on open
+/// files.
 const BLOCK: u16 = 100;
 
 /// The blocks of ports that this process has locked.

@@ -18,14 +18,17 @@ use crate::poll::{self, ensure};
 
 /// The number of keys below a prefix.
 pub const KEYS: usize = 8;
-/// The number of concurrent gets on a connection. The first executor may serve a smaller batch itself, without the workers.
+/// The number of concurrent gets on a connection. The first executor may serve a smaller batch
+/// itself, without the workers.
 pub const BURST: usize = 64;
 /// The number of connections that send bursts to one member.
 pub const READERS: usize = 6;
-/// The time limit for a burst at a stopping member. It is below the drain timeout of 10 s, for which a forgotten call would hang.
+/// The time limit for a burst at a stopping member. It is below the drain timeout of 10 s, for
+/// which a forgotten call would hang.
 const BURST_LIMIT: Duration = Duration::from_secs(8);
 
-/// Restarts three members one after another. Each gets SIGTERM while it serves gets, puts and a watch.
+/// Restarts three members one after another. Each gets SIGTERM while it serves gets, puts and a
+/// watch.
 pub async fn restart_under_load(restarts: usize) {
     let mut cluster = Cluster::empty().with_long_timeouts();
     cluster.settings = "shards: 8\n".into();
@@ -63,7 +66,8 @@ pub async fn restart_under_load(restarts: usize) {
     }
 }
 
-/// Sends bursts of gets with a put on one raw connection, and counts the successful calls. A [`Client`] would hide a hanging call by retrying it.
+/// Sends bursts of gets with a put on one raw connection, and counts the successful calls. A
+/// [`Client`] would hide a hanging call by retrying it.
 async fn call_until_closed(addr: String, served: Arc<AtomicUsize>) {
     let socket = TcpStream::connect(&addr).await.expect("the member listens");
     socket.set_nodelay(true).expect("the socket is open");

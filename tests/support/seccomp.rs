@@ -10,7 +10,8 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 /// `io_uring_setup`, `io_uring_enter` and `io_uring_register`, on x86-64 and on arm64.
 const IO_URING_CALLS: [i64; 3] = [425, 426, 427];
 
-/// Calls `work` on a thread where io_uring's system calls fail, as under the default seccomp profiles of Docker and containerd. Processes that the thread starts inherit the filter.
+/// Calls `work` on a thread where io_uring's system calls fail, as under the default seccomp
+/// profiles of Docker and containerd. Processes that the thread starts inherit the filter.
 pub fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     failing(&IO_URING_CALLS, work)
 }
@@ -20,7 +21,8 @@ pub fn failing<T: Send>(calls: &[i64], work: impl FnOnce() -> T + Send) -> T {
     filtered(calls, SeccompAction::Errno(Errno::PERM.raw_os_error().unsigned_abs()), work)
 }
 
-/// Calls `work` on a thread whose child processes are killed if they make any of `calls`, as under systemd's `SystemCallFilter=`.
+/// Calls `work` on a thread whose child processes are killed if they make any of `calls`, as under
+/// systemd's `SystemCallFilter=`.
 pub fn killing<T: Send>(calls: &[i64], work: impl FnOnce() -> T + Send) -> T {
     filtered(calls, SeccompAction::KillProcess, work)
 }

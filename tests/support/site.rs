@@ -1,4 +1,5 @@
-//! A cluster of servers that are started with etcd's flags on one machine, and that a test manages as etcd's tools do.
+//! A cluster of servers that are started with etcd's flags on one machine, and that a test manages
+//! as etcd's tools do.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -15,7 +16,8 @@ use crate::poll::{self, ensure};
 use crate::ports::free_ports;
 use crate::process::Process;
 
-/// A cluster of servers with etcd's flags. Each server is named by one letter, and its peer URL is a Unix socket.
+/// A cluster of servers with etcd's flags. Each server is named by one letter, and its peer URL is
+/// a Unix socket.
 pub struct EtcdFlagsSite {
     pub servers: BTreeMap<char, Process>,
     ports: Vec<u16>,
@@ -43,7 +45,8 @@ impl EtcdFlagsSite {
         site
     }
 
-    /// Makes later starts use `executable`, and links it as `mokv` in the servers' working directory.
+    /// Makes later starts use `executable`, and links it as `mokv` in the servers' working
+    /// directory.
     pub fn install(&self, executable: &OsStr) {
         let target = std::fs::canonicalize(executable).expect("it exists");
         for link in ["etcd", "mokv"].map(|name| self.machine.path().join(name)) {
@@ -52,7 +55,8 @@ impl EtcdFlagsSite {
         }
     }
 
-    /// Starts the server `name`, with `members` in its `--initial-cluster`. Kills the server's previous process.
+    /// Starts the server `name`, with `members` in its `--initial-cluster`. Kills the server's
+    /// previous process.
     pub fn start(&mut self, name: char, members: &str, flags: &str) {
         self.servers.remove(&name);
         let members =
@@ -85,7 +89,8 @@ impl EtcdFlagsSite {
         self.machine.path().join(format!("{name}.etcd"))
     }
 
-    /// Returns the member directory of a server: the folder within its data directory that has mökv's files.
+    /// Returns the member directory of a server: the folder within its data directory that has
+    /// mökv's files.
     pub fn member_dir(&self, name: char) -> PathBuf {
         mokv::server::data_dir::member_dir_of(&self.dir(name))
     }
@@ -96,7 +101,8 @@ impl EtcdFlagsSite {
         entries.map(|it| it.file_name().display().to_string()).find(|it| it.starts_with(prefix))
     }
 
-    /// Unpacks the directories that `etcdutl` has restored for the members `a`, `b` and `c`, with their original modification times.
+    /// Unpacks the directories that `etcdutl` has restored for the members `a`, `b` and `c`, with
+    /// their original modification times.
     pub fn unpack_etcdutl(&self) {
         self.unpack("etcdutl");
     }

@@ -16,7 +16,8 @@ use std::{env, thread};
 
 use rustix::process::{Resource, getrlimit};
 
-/// The locked memory that the io_uring rings of a few servers need. The kernel charges it to their user.
+/// The locked memory that the io_uring rings of a few servers need. The kernel charges it to their
+/// user.
 const MIN_MEMLOCK_BYTES: u64 = 8 << 20;
 
 /// The result of probing the machine. The error names what is missing.

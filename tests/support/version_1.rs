@@ -3,10 +3,12 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rcgen::{KeyPair, SigningKey};
 
-/// The number of certificate fields from the serial number to the public key. The extensions follow them.
+/// The number of certificate fields from the serial number to the public key. The extensions follow
+/// them.
 pub const FIELDS: usize = 6;
 
-/// Builds a certificate from the `count` fields that follow the version field of `certificate`, and signs it. Returns it as PEM.
+/// Builds a certificate from the `count` fields that follow the version field of `certificate`, and
+/// signs it. Returns it as PEM.
 pub fn sign(certificate: &rcgen::Certificate, count: usize, issuer: &KeyPair) -> String {
     let split = |der: &[u8]| {
         yasna::parse_der(der, |it| it.collect_sequence_of(|it| it.read_der())).expect("a sequence")

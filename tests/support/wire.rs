@@ -1,4 +1,5 @@
-//! Sends messages of the client API to one specific member. The client crate is not used, because it would fail over to another member.
+//! Sends messages of the client API to one specific member. The client crate is not used, because
+//! it would fail over to another member.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,7 +7,7 @@ use std::io;
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-use crate::grpc::{self, RawGrpcResponse, RawGrpcRequest};
+use crate::grpc::{self, RawGrpcRequest, RawGrpcResponse};
 
 /// `api.SetRequest`.
 #[derive(Clone, PartialEq, Message)]

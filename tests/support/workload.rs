@@ -1,6 +1,7 @@
 //! Runs writers that never write a key twice, and verifies the result.
 //!
-//! Every attempt writes a new key, and each applied write increments the revision by one. So these conditions hold at the end, whatever crashed in between:
+//! Every attempt writes a new key, and each applied write increments the revision by one. So these
+//! conditions hold at the end, whatever crashed in between:
 //!
 //! - Each acknowledged key is listed with its value and the revision of its acknowledgement: no
 //!   acknowledged write is lost, and none was applied again later.
@@ -54,7 +55,8 @@ pub struct Writers {
 }
 
 impl Writers {
-    /// Starts `count` writers, each with one write in flight. Every call of this function for the same cluster needs a different `label`, because no key may be written twice.
+    /// Starts `count` writers, each with one write in flight. Every call of this function for the
+    /// same cluster needs a different `label`, because no key may be written twice.
     pub fn start(
         ledger: &Arc<Mutex<WriteLedger>>,
         client: &Client,
@@ -130,7 +132,8 @@ pub fn value_of(key: &str) -> Bytes {
 
 /// Compares the data of every running member with the ledger. All writers must have stopped.
 pub async fn verify(ledger: &Mutex<WriteLedger>, cluster: &Cluster) {
-    // Take the ledger out of its mutex, which cannot be held across the awaits below. No writer is running, so none needs it.
+    // Take the ledger out of its mutex, which cannot be held across the awaits below. No writer is
+    // running, so none needs it.
     let held = std::mem::take(&mut *ledger.lock().expect("nobody panics with the ledger"));
     held.verify(cluster).await;
     let acked = held.acked.len();
@@ -175,7 +178,8 @@ impl WriteLedger {
 
     async fn verify(&self, cluster: &Cluster) {
         assert!(self.faults.is_empty(), "writes ended in other ways: {:?}", self.faults);
-        // Poll, because a write with an unknown outcome may still be applied between the lists of two members.
+        // Poll, because a write with an unknown outcome may still be applied between the lists of
+        // two members.
         let items = poll::until("all members list the same", PROGRESS_LIMIT, async || {
             let mut lists = Vec::new();
             for number in cluster.running() {

@@ -190,7 +190,12 @@ const BANS: &[Ban] = &[
     Ban {
         names: &["h2"],
         within: &["src"],
-        except: &["src/rpc/client_port/http2", "src/rpc/client_port/startup_gate.rs", "src/rpc/client_port/mod.rs", "src/server/settings.rs"],
+        except: &[
+            "src/rpc/client_port/http2",
+            "src/rpc/client_port/startup_gate.rs",
+            "src/rpc/client_port/mod.rs",
+            "src/server/settings.rs",
+        ],
         why: "HTTP stays at the edge",
     },
     Ban {
@@ -249,7 +254,8 @@ fn the_parts_of_a_module_import_each_other_in_no_circle() {
     let is_checked = |it: &&Source| !it.is_test && checked.iter().any(|path| it.is_within(path));
     let directories =
         sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"));
-    // A folder of the simulator spreads one type over several files, so only its top level is checked.
+    // A folder of the simulator spreads one type over several files, so only its top level is
+    // checked.
     for directory in directories.chain(["client/src/", "sim/src/", "sim/checker/src/"]) {
         let prefix = in_crate(directory).replace('/', "::");
         let mut parts: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Reads the project's Rust sources as text, for the tidy checks. It relies on rustfmt's layout: a function ends at the first closing brace with the function's indentation.
+//! Reads the project's Rust sources as text, for the tidy checks. It relies on rustfmt's layout: a
+//! function ends at the first closing brace with the function's indentation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -152,7 +153,8 @@ pub(crate) fn names(line: &str, name: &str) -> bool {
     })
 }
 
-/// Returns the modules that paths beginning with `start`, the name of the crate, refer to, each with its line number. For a group in braces, returns each member.
+/// Returns the modules that paths beginning with `start`, the name of the crate, refer to, each
+/// with its line number. For a group in braces, returns each member.
 pub(crate) fn modules_named<'a>(
     start: &'a str,
     code: &'a str,
@@ -168,7 +170,8 @@ pub(crate) fn modules_named<'a>(
     })
 }
 
-/// Returns the first path segment of each member of an import group, such as `a`, `b` and `d` for `a, b::c, d::{e, f}}`.
+/// Returns the first path segment of each member of an import group, such as `a`, `b` and `d` for
+/// `a, b::c, d::{e, f}}`.
 fn group_members(group: &str) -> Vec<&str> {
     let mut members = Vec::new();
     let mut depth = 0;
@@ -199,7 +202,8 @@ pub(crate) fn first_word(text: &str) -> &str {
 pub(crate) struct Function<'a> {
     pub(crate) name: &'a str,
     pub(crate) line: usize,
-    /// The number of lines from the signature to the closing brace, without blank lines and comments.
+    /// The number of lines from the signature to the closing brace, without blank lines and
+    /// comments.
     pub(crate) lines: usize,
 }
 

@@ -1,4 +1,5 @@
-//! Measures `mokv archive run` with a local directory as the archive: its lag and memory under load, an outage of the directory, and the speed of a restore.
+//! Measures `mokv archive run` with a local directory as the archive: its lag and memory under
+//! load, an outage of the directory, and the speed of a restore.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -13,7 +14,7 @@ use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
 use prost::Message;
 
-use super::{BenchSession, MOKV, BenchPart};
+use super::{BenchPart, BenchSession, MOKV};
 use crate::Result;
 use crate::http2::{self, BenchEndpoint};
 use crate::keys::{self, CallWorkload};
@@ -21,8 +22,11 @@ use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::number;
 use crate::store::{self, BenchStore};
 
-pub(super) const PART: BenchPart =
-    BenchPart { name: "archive", rows: || [SMALL, LARGE, OUTAGE, REPLAY].map(Into::into).into(), run };
+pub(super) const PART: BenchPart = BenchPart {
+    name: "archive",
+    rows: || [SMALL, LARGE, OUTAGE, REPLAY].map(Into::into).into(),
+    run,
+};
 
 const SMALL: &str = "archive-small";
 const LARGE: &str = "archive-large";
@@ -40,7 +44,8 @@ const LIMIT: Duration = Duration::from_mins(10);
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A running archiver. It reaches its directory through a symlink, which the benchmark removes to cause an outage.
+/// A running archiver. It reaches its directory through a symlink, which the benchmark removes to
+/// cause an outage.
 struct ArchiverProcess {
     process: Process,
     metrics: String,
@@ -96,7 +101,8 @@ impl ArchiverProcess {
         Err(format!("the archiver does not catch up:\n{}", self.process.output()).into())
     }
 
-    /// Makes puts for at least `duration`, and until `bases` more base backups are stored. Returns the figures of `HEADER`.
+    /// Makes puts for at least `duration`, and until `bases` more base backups are stored. Returns
+    /// the figures of `HEADER`.
     fn measure(&self, store: &BenchStore, duration: Duration, bases: f64) -> Result<[f64; 7]> {
         let endpoints = store.endpoints()?;
         let [bases_before] = self.read_metrics(["bases_total"])?;
@@ -115,7 +121,8 @@ impl ArchiverProcess {
                 }
             }
         };
-        let puts = LoadShape::new(CallWorkload::Put, 24, 1).open_loop(&endpoints, PUTS_PER_SECOND, end);
+        let puts =
+            LoadShape::new(CallWorkload::Put, 24, 1).open_loop(&endpoints, PUTS_PER_SECOND, end);
         let mut latencies = load::block_on(duration + LIMIT, puts)?;
 
         let after = cpu()?;
@@ -163,7 +170,8 @@ fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
         };
         let size = format!("{} MB", number((count * VALUE_BYTES) as f64 / 1e6));
         if row == OUTAGE {
-            // Measure with the directory up too, as a control: the members keep ten minutes of history, so their memory grows in both cases.
+            // Measure with the directory up too, as a control: the members keep ten minutes of
+            // history, so their memory grows in both cases.
             add(format!("{size}, up"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);
             fs::remove_file(&archiver.link)?;
             add(format!("{size}, down"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);
@@ -206,7 +214,8 @@ fn fill(store: &BenchStore, count: usize) -> Result<()> {
     store.settle()
 }
 
-/// Archives at least `count` puts. Then restores a quarter, half and all of them, starting from the first, empty base backup.
+/// Archives at least `count` puts. Then restores a quarter, half and all of them, starting from the
+/// first, empty base backup.
 fn replay(bench: &mut BenchSession<'_>, count: usize) -> Result<()> {
     let store = bench.start(MOKV, &[], false)?;
     let rate = 4.0 * PUTS_PER_SECOND;
@@ -217,7 +226,10 @@ fn replay(bench: &mut BenchSession<'_>, count: usize) -> Result<()> {
         tokio::time::sleep(length).await;
         Ok(())
     };
-    load::block_on(length, LoadShape::new(CallWorkload::Put, 24, 1).open_loop(&endpoints, rate, end))?;
+    load::block_on(
+        length,
+        LoadShape::new(CallWorkload::Put, 24, 1).open_loop(&endpoints, rate, end),
+    )?;
     let last = archiver.catch_up(&store)?;
 
     let archive = archiver.link.join("archive");

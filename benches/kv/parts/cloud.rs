@@ -1,11 +1,17 @@
-//! Measures calls with the disk and network latencies of a cloud, and compares them with their theoretical minimum.
+//! Measures calls with the disk and network latencies of a cloud, and compares them with their
+//! theoretical minimum.
 //!
-//! Each member has a [`SlowDisk`] of its own, and its peers reach it through a [`DelayProxy`]. Clients reach
-//! all members without delay. Arrays of three are in the order of [`ROLES`].
+//! Each member has a [`SlowDisk`] of its own, and its peers reach it through a [`DelayProxy`].
+//! Clients reach all members without delay. Arrays of three are in the order of [`ROLES`].
 //!
-//! Each round has new servers with 10,000 keys on a journaled ext4, and both stores start with etcd's flags. In `cloud-zones`, a flush takes 4 ms ± 25%, and the round trip between members is 2 ms. [`ROWS`] shows how the other rows differ. In `cloud-spikes`, each disk stalls for 60 ms at a time, 3% of the time.
+//! Each round has new servers with 10,000 keys on a journaled ext4, and both stores start with
+//! etcd's flags. In `cloud-zones`, a flush takes 4 ms ± 25%, and the round trip between members is
+//! 2 ms. [`ROWS`] shows how the other rows differ. In `cloud-spikes`, each disk stalls for 60 ms at
+//! a time, 3% of the time.
 //!
-//! Calls at a given rate start at random times, without waiting for earlier responses. Their latency excludes up to 2 ms by which the generator's timer is late. The output marks a row in which the leader changed.
+//! Calls at a given rate start at random times, without waiting for earlier responses. Their
+//! latency excludes up to 2 ms by which the generator's timer is late. The output marks a row in
+//! which the leader changed.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -13,11 +19,11 @@ use std::time::Duration;
 use mokv_test_support::grpc;
 use mokv_test_support::ports::free_ports;
 
-use super::{BenchSession, MOKV, BenchPart, STORES};
+use super::{BenchPart, BenchSession, MOKV, STORES};
 use crate::channel::GrpcChannel;
-use crate::disk::{SlowDisk, FlushTiming};
+use crate::disk::{FlushTiming, SlowDisk};
 use crate::keys::CallWorkload::{self, Get, Put};
-use crate::link::{self, FAR, DelayProxy, LinkSpeed};
+use crate::link::{self, DelayProxy, FAR, LinkSpeed};
 use crate::load::{self, ArrivalPattern, LoadShape, quantile_ms};
 use crate::report::{cell, number};
 use crate::store::{self, BenchServer, BenchStore};
@@ -62,10 +68,25 @@ const ROWS: [CloudRow; 13] = [
     CloudRow { name: "cloud-slow-leader", conditions: SLOW_LEADER, traffic: LIGHT, length: 4 },
     // A disk stalls only about every two seconds, so this row needs a longer measurement.
     CloudRow { name: "cloud-spikes", conditions: SPIKES, traffic: LIGHT, length: 16 },
-    CloudRow { name: "cloud-get-48", conditions: REGIONS, traffic: CloudTraffic::Closed(Get), length: 2 },
-    CloudRow { name: "cloud-put-48", conditions: REGIONS, traffic: CloudTraffic::Closed(Put), length: 2 },
+    CloudRow {
+        name: "cloud-get-48",
+        conditions: REGIONS,
+        traffic: CloudTraffic::Closed(Get),
+        length: 2,
+    },
+    CloudRow {
+        name: "cloud-put-48",
+        conditions: REGIONS,
+        traffic: CloudTraffic::Closed(Put),
+        length: 2,
+    },
     CloudRow { name: "cloud-5000", conditions: ZONES, traffic: BUSY, length: 2 },
-    CloudRow { name: "cloud-5000-slow-follower", conditions: SLOW_FOLLOWER, traffic: BUSY, length: 2 },
+    CloudRow {
+        name: "cloud-5000-slow-follower",
+        conditions: SLOW_FOLLOWER,
+        traffic: BUSY,
+        length: 2,
+    },
     CloudRow { name: "cloud-5000-slow-leader", conditions: SLOW_LEADER, traffic: BUSY, length: 2 },
     CloudRow {
         name: "cloud-large-far-client",
@@ -108,7 +129,8 @@ enum CloudTraffic {
     Open(&'static [(CallWorkload, f64)]),
     /// A closed loop: one call in flight for each of [`CLIENTS`].
     Closed(CallWorkload),
-    /// Puts and gets of [`LARGE_KIB`] at the leader, one at a time. With `is_far`, the client is [`FAR`] away from the leader.
+    /// Puts and gets of [`LARGE_KIB`] at the leader, one at a time. With `is_far`, the client is
+    /// [`FAR`] away from the leader.
     Large { is_far: bool },
 }
 
@@ -140,7 +162,8 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
 
 /// Measures one round of a row.
 fn measure(bench: &mut BenchSession<'_>, cluster: &mut CloudCluster, row: &CloudRow) -> Result<()> {
-    // Let the cluster recover without delays, because the previous row may have left a backlog or another leader.
+    // Let the cluster recover without delays, because the previous row may have left a backlog or
+    // another leader.
     cluster.set_conditions(&CloudConditions::default())?;
     cluster.store.resume()?;
     cluster.set_conditions(&row.conditions)?;
@@ -184,7 +207,11 @@ fn open_loop(
 ) -> Result<Vec<(String, Vec<Duration>)>> {
     let mut loops = Vec::new();
     for &(workload, per_second) in rates {
-        let load = LoadShape { keys: KEYS, arrivals: ArrivalPattern::Random, ..LoadShape::new(workload, 1, 0) };
+        let load = LoadShape {
+            keys: KEYS,
+            arrivals: ArrivalPattern::Random,
+            ..LoadShape::new(workload, 1, 0)
+        };
         let share = per_second / ROLES.len() as f64;
         for (role, endpoint) in store.endpoints()?.into_iter().enumerate() {
             loops.push(async move {
@@ -229,7 +256,8 @@ impl CloudConditions {
         if from == to { Duration::ZERO } else { self.distances[from].max(self.distances[to]) }
     }
 
-    /// Returns the theoretical minimum latency of a call at `role`: that of waiting only for the fastest majority.
+    /// Returns the theoretical minimum latency of a call at `role`: that of waiting only for the
+    /// fastest majority.
     fn min_latency(&self, workload: CallWorkload, role: usize) -> Duration {
         let majority = |flushes: f64| {
             let mut times = [0, 1, 2]
@@ -293,14 +321,20 @@ impl CloudCluster {
             for (peer_role, peer) in servers.into_iter().enumerate() {
                 let caller = self.store.servers[peer].process.id();
                 let round_trip = conditions.round_trip(peer_role, role);
-                self.links[at].set(caller, LinkSpeed { round_trip, per_byte: conditions.link_byte });
+                self.links[at]
+                    .set(caller, LinkSpeed { round_trip, per_byte: conditions.link_byte });
             }
         }
         Ok(())
     }
 }
 
-fn show_latencies(bench: &mut BenchSession<'_>, rows: &[&CloudRow], traffic: CloudTraffic, title: &str) {
+fn show_latencies(
+    bench: &mut BenchSession<'_>,
+    rows: &[&CloudRow],
+    traffic: CloudTraffic,
+    title: &str,
+) {
     let mut lines = Vec::new();
     for row in rows.iter().filter(|row| row.traffic == traffic) {
         let CloudTraffic::Open(rates) = row.traffic else { continue };

@@ -1,6 +1,9 @@
-//! Counts the sequential round trips that the bulk commands make, over a delayed link to a single member.
+//! Counts the sequential round trips that the bulk commands make, over a delayed link to a single
+//! member.
 //!
-//! The link has a round trip of 30 ms, and counts the longest chain of dependent messages. So calls that are in flight together count once, and TCP's handshake does not count. The row `trips-dev` counts large disk writes instead, with strace.
+//! The link has a round trip of 30 ms, and counts the longest chain of dependent messages. So calls
+//! that are in flight together count once, and TCP's handshake does not count. The row `trips-dev`
+//! counts large disk writes instead, with strace.
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -14,7 +17,7 @@ use mokv::proto::etcdserverpb::{
 use prost::Message;
 use serde_json::json;
 
-use super::{BenchSession, ETCD, BenchPart, single_member};
+use super::{BenchPart, BenchSession, ETCD, single_member};
 use crate::link::{self, RoundTripCounter};
 use crate::report::cell;
 use crate::{Result, http2, keys, load, store};
@@ -54,7 +57,9 @@ struct CommandFixture<'a> {
 
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let keys = bench.options.keys.map_or(DEFAULT_KEYS, NonZeroUsize::get);
-    let rows = Vec::from_iter(ROWS.into_iter().filter(|(row, _)| names.iter().any(|selected| selected == row)));
+    let rows = Vec::from_iter(
+        ROWS.into_iter().filter(|(row, _)| names.iter().any(|selected| selected == row)),
+    );
     let mut programs = bench.measured();
     programs.retain(|name| *name != ETCD);
 
@@ -96,7 +101,8 @@ fn trips(mut command: Command, addr: &str) -> Result<u64> {
     Ok(trips.count())
 }
 
-/// Counts the large disk writes of a command and its child processes. They are sequential, like round trips.
+/// Counts the large disk writes of a command and its child processes. They are sequential, like
+/// round trips.
 fn disk_writes(command: &Command, dir: &Path) -> Result<u64> {
     let mut strace = Command::new("strace");
     strace.args(["-f", "--seccomp-bpf", "-o", "writes", "-e", "trace=write,pwrite64,pwritev"]);
@@ -140,7 +146,8 @@ impl CommandFixture<'_> {
     /// Deletes all keys, and returns the revision of the delete.
     fn clear(&self) -> Result<i64> {
         let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
-        let response = store::call(self.addr, "/etcdserverpb.KV/DeleteRange", &all.encode_to_vec())?;
+        let response =
+            store::call(self.addr, "/etcdserverpb.KV/DeleteRange", &all.encode_to_vec())?;
         Ok(store::decode::<DeleteRangeResponse>(&response)?.header.unwrap_or_default().revision)
     }
 
@@ -165,7 +172,8 @@ impl CommandFixture<'_> {
 }
 
 fn push(fixture: &CommandFixture<'_>) -> Result<String> {
-    (0..fixture.keys).try_for_each(|key| fs::write(fixture.dir.join(keys::name(key)), keys::VALUE))?;
+    (0..fixture.keys)
+        .try_for_each(|key| fs::write(fixture.dir.join(keys::name(key)), keys::VALUE))?;
     Ok("push . new/ --split".into())
 }
 

@@ -1,13 +1,14 @@
 //! Measures the throughput of one executor and of two, with all connections at the leader.
 //!
-//! The CPU time of each executor's thread is capped, so that the load generator has enough CPU next to two of them. That needs root, and cgroups v1.
+//! The CPU time of each executor's thread is capped, so that the load generator has enough CPU next
+//! to two of them. That needs root, and cgroups v1.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{BenchSession, MOKV, BenchPart};
-use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
+use super::{BenchPart, BenchSession, MOKV};
+use crate::http2::{BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::CallWorkload;
 use crate::load::{self, LoadShape};
 use crate::report::{cell, number};
@@ -22,7 +23,8 @@ const CALLS: usize = 40;
 /// The cgroup settings that cap a thread: 8 ms of CPU time in each period of 20 ms.
 const QUOTA_US: [(&str, &str); 2] = [("cpu.cfs_period_us", "20000"), ("cpu.cfs_quota_us", "8000")];
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpu";
-/// The number of keys that are written concurrently, so that the capped executors always have events to send.
+/// The number of keys that are written concurrently, so that the capped executors always have
+/// events to send.
 const WATCHED_KEYS: usize = 4;
 
 /// A cgroup that caps one thread's CPU time. It can be removed only after the thread has exited.

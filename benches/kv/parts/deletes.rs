@@ -1,13 +1,15 @@
 //! Measures the CPU time of deletes, and of the compactions that free the deleted keys.
 //!
-//! Keys have 100 bytes, and are spread over a hundred folders. In the rows ending in `own`, the leader compacts automatically, which makes the members keep a summary of the deletes for resumed watches. etcd has no such rows.
+//! Keys have 100 bytes, and are spread over a hundred folders. In the rows ending in `own`, the
+//! leader compacts automatically, which makes the members keep a summary of the deletes for resumed
+//! watches. etcd has no such rows.
 
 use std::time::Duration;
 
 use mokv::proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use prost::Message;
 
-use super::{BenchSession, ETCD, BenchPart};
+use super::{BenchPart, BenchSession, ETCD};
 use crate::keys::{self, COMPACT, RANGE};
 use crate::load::{self, micros_each};
 use crate::report::{cell, number};
@@ -64,7 +66,8 @@ fn measure(store: &BenchStore, row: DeleteRow, count: usize) -> Result<Duration>
     let puts = (0..count).map(|at| PutRequest { key: key(at).into(), ..keys::put(at) });
     keys::put_all(&store.leader, puts)?;
     let leader = &store.endpoints()?[0];
-    let revision = || load::block_on(LIMIT, keys::revisions(leader, 0)).map(|revisions| revisions.0);
+    let revision =
+        || load::block_on(LIMIT, keys::revisions(leader, 0)).map(|revisions| revisions.0);
     let filled = revision()?;
     store.settle()?;
 

@@ -1,6 +1,7 @@
-//! Measures watch latency: the time from sending a put to the leader until one watcher receives its event.
+//! Measures watch latency: the time from sending a put to the leader until one watcher receives its
+//! event.
 
-use super::{BenchSession, BenchPart};
+use super::{BenchPart, BenchSession};
 use crate::Result;
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
@@ -13,7 +14,9 @@ pub(super) const PART: BenchPart =
 const ROWS: [(&str, &str); 2] = [("event-leader", "the leader"), ("event-follower", "a follower")];
 
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
-    let rows = || ROWS.iter().enumerate().filter(|(_, row)| names.iter().any(|selected| selected == row.0));
+    let rows = || {
+        ROWS.iter().enumerate().filter(|(_, row)| names.iter().any(|selected| selected == row.0))
+    };
     let duration = bench.duration / 2;
 
     bench.alternate(

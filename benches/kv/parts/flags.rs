@@ -1,15 +1,22 @@
-//! Compares the CPU time of one executable under two values of a flag, both saturated and at moderate rates.
+//! Compares the CPU time of one executable under two values of a flag, both saturated and at
+//! moderate rates.
 
-use super::{BenchSession, ETCD, BenchPart};
+use super::{BenchPart, BenchSession, ETCD};
 use crate::Result;
 use crate::keys::CallWorkload::{self, Get, Put};
 use crate::load::LoadShape;
 use crate::report::cell;
 
-pub(super) const IO: BenchPart =
-    BenchPart { name: "io", rows: || BACK_ENDS.rows(), run: |bench, rows| BACK_ENDS.run(bench, rows) };
-pub(super) const EXECUTORS: BenchPart =
-    BenchPart { name: "executors", rows: || SHARDS.rows(), run: |bench, rows| SHARDS.run(bench, rows) };
+pub(super) const IO: BenchPart = BenchPart {
+    name: "io",
+    rows: || BACK_ENDS.rows(),
+    run: |bench, rows| BACK_ENDS.run(bench, rows),
+};
+pub(super) const EXECUTORS: BenchPart = BenchPart {
+    name: "executors",
+    rows: || SHARDS.rows(),
+    run: |bench, rows| SHARDS.run(bench, rows),
+};
 
 const BACK_ENDS: FlagComparison = FlagComparison {
     prefix: "epoll",
@@ -24,7 +31,8 @@ const SHARDS: FlagComparison = FlagComparison {
     legend: "four / one",
 };
 
-/// The loads to measure. Those that cause less background work come first, so that they disturb later ones less.
+/// The loads to measure. Those that cause less background work come first, so that they disturb
+/// later ones less.
 const ROWS: [FlagRow; 7] = [
     FlagRow::at(Get, 1000),
     FlagRow::closed(Get, 51, 1),
@@ -110,7 +118,9 @@ impl FlagComparison {
         let variants = self.flags.map(|flag| format!("{store} {flag}"));
         let line = |row: &FlagRow| {
             let [rate, p50, cpu] = ["per_second", "p50_ms", "cpu_us"].map(|figure| {
-                variants.each_ref().map(|variant| bench.report.median(&self.name(*row), variant, figure))
+                variants
+                    .each_ref()
+                    .map(|variant| bench.report.median(&self.name(*row), variant, figure))
             });
             let ratio = cpu[0] / cpu[1];
             vec![row.names().1, cell(rate), cell(p50), cell(cpu), cell([ratio])]

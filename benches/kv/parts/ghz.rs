@@ -1,6 +1,8 @@
 //! Measures puts and gets of etcd's API with ghz, a stock load generator on grpc-go.
 //!
-//! ghz takes one address, so all its connections go to the leader. It reads encoded requests from a file, with the same keys and values as in the other benchmarks. Its request templates are not used, because they cost CPU time for each call.
+//! ghz takes one address, so all its connections go to the leader. It reads encoded requests from a
+//! file, with the same keys and values as in the other benchmarks. Its request templates are not
+//! used, because they cost CPU time for each call.
 //!
 //! The servers' CPU time includes their idle time while ghz starts and writes its report.
 
@@ -12,7 +14,7 @@ use std::{env, fs};
 use mokv_test_support::environment::root;
 use serde_json::Value;
 
-use super::{BenchSession, BenchPart};
+use super::{BenchPart, BenchSession};
 use crate::Result;
 use crate::keys;
 use crate::keys::CallWorkload::{Get, Put};
@@ -22,10 +24,16 @@ use crate::store::BenchStore;
 
 pub(super) const PART: BenchPart = BenchPart { name: "ghz", rows: || LOADS.map(name).into(), run };
 
-/// The same load shapes as in `make ghz` and in the benchmark `table`. Gets come first, because they cause less background work.
-const LOADS: [LoadShape; 4] =
-    [LoadShape::new(Get, 5, 10), LoadShape::new(Get, 24, 40), LoadShape::new(Put, 5, 10), LoadShape::new(Put, 24, 40)];
-/// A measurement takes this many times the usual duration, so that ghz's start-up time matters little.
+/// The same load shapes as in `make ghz` and in the benchmark `table`. Gets come first, because
+/// they cause less background work.
+const LOADS: [LoadShape; 4] = [
+    LoadShape::new(Get, 5, 10),
+    LoadShape::new(Get, 24, 40),
+    LoadShape::new(Put, 5, 10),
+    LoadShape::new(Put, 24, 40),
+];
+/// A measurement takes this many times the usual duration, so that ghz's start-up time matters
+/// little.
 const LENGTH: u32 = 3;
 
 /// The result of one run of ghz, in which all calls succeeded.
@@ -75,7 +83,11 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures the CPU time of all servers. Checks that the store has applied each write once.
-fn measure(load: LoadShape, store: &BenchStore, duration: Duration) -> Result<[(&'static str, f64); 3]> {
+fn measure(
+    load: LoadShape,
+    store: &BenchStore,
+    duration: Duration,
+) -> Result<[(&'static str, f64); 3]> {
     let leader = store.endpoints()?.swap_remove(0);
     let revision = || load::block_on(duration, async { Ok(keys::revisions(&leader, 0).await?.0) });
     let requests = store.data.join("requests");

@@ -1,8 +1,13 @@
-//! Measures two costs that must grow at most linearly with the number of keys: paginated lists during writes, and recovery.
+//! Measures two costs that must grow at most linearly with the number of keys: paginated lists
+//! during writes, and recovery.
 //!
-//! The keys have a long common prefix, and are written in random order. Nothing compacts them, so they all remain in the history.
+//! The keys have a long common prefix, and are written in random order. Nothing compacts them, so
+//! they all remain in the history.
 //!
-//! Each round restarts a follower after `kill -9`, and replaces a follower by an empty member under 500 puts per second. Both measurements end when the member serves a linearizable get, and count only that member's CPU time. The round then reads the pages. Valkey restarts as a single server from a snapshot without a log, which is its fastest start.
+//! Each round restarts a follower after `kill -9`, and replaces a follower by an empty member under
+//! 500 puts per second. Both measurements end when the member serves a linearizable get, and count
+//! only that member's CPU time. The round then reads the pages. Valkey restarts as a single server
+//! from a snapshot without a log, which is its fastest start.
 //!
 //! `growth-10m` needs 6 GB of memory for each build of mökv.
 
@@ -13,9 +18,9 @@ use std::time::Duration;
 use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use prost::Message;
 
-use super::large::{CATCH_UP_RATE, CatchUpResult, LargeDataset, peak_mb};
 use super::idle_and_restart::time_restart;
-use super::{BenchSession, ETCD, BenchPart, STORES};
+use super::large::{CATCH_UP_RATE, CatchUpResult, LargeDataset, peak_mb};
+use super::{BenchPart, BenchSession, ETCD, STORES};
 use crate::http2::GrpcConnection;
 use crate::keys::{self, RANGE, VALUE};
 use crate::report::number;
@@ -27,7 +32,8 @@ pub(super) const PART: BenchPart =
     BenchPart { name: "growth", rows: || SIZES.map(|(row, _)| row.to_owned()).into(), run };
 
 const SIZES: [(&str, usize); 2] = [("growth-1m", 1_000_000), ("growth-10m", 10_000_000)];
-/// etcd is skipped above this size, because three members would need over 20 GB for ten million keys.
+/// etcd is skipped above this size, because three members would need over 20 GB for ten million
+/// keys.
 const MAX_ETCD_KEYS: usize = 2_000_000;
 const VALKEY: &str = "Valkey";
 
@@ -36,7 +42,8 @@ const PAGE_KEYS: usize = 500;
 const LATER_KEYS: usize = 40_000;
 const LATER_PAGES: usize = 30;
 const LIST_LIMIT: Duration = Duration::from_mins(2);
-/// The number of times to wait for idle servers. One wait is too short for a snapshot of ten million keys.
+/// The number of times to wait for idle servers. One wait is too short for a snapshot of ten
+/// million keys.
 const SETTLE_ATTEMPTS: usize = 10;
 
 /// The figures and their titles.
@@ -50,7 +57,8 @@ const FIGURES: [(&str, &str); 7] = [
     ("catch_up_cpu_s", "its CPU time, s"),
 ];
 
-/// Returns a key of 46 bytes in one of 100 folders. The keys of consecutive numbers are far apart in sort order.
+/// Returns a key of 46 bytes in one of 100 folders. The keys of consecutive numbers are far apart
+/// in sort order.
 fn name(number: usize) -> String {
     let id = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     format!("/registry/tenants/t{:02}/devices/{id:016x}", number * 7 % 100)
@@ -59,7 +67,10 @@ fn name(number: usize) -> String {
 fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
     let sizes = match bench.options.keys {
         Some(keys) => vec![(PART.name, keys.get())],
-        None => SIZES.into_iter().filter(|(row, _)| rows.iter().any(|selected| selected == row)).collect(),
+        None => SIZES
+            .into_iter()
+            .filter(|(row, _)| rows.iter().any(|selected| selected == row))
+            .collect(),
     };
     for (row, count) in sizes {
         let mut stores = bench.measured();
@@ -122,7 +133,8 @@ fn restart_valkey(bench: &mut BenchSession<'_>, row: &str, count: usize) -> Resu
     Ok(fs::remove_dir_all(data)?)
 }
 
-/// Reads the first page of all keys, creates more keys, and then reads later pages from the members in round-robin order.
+/// Reads the first page of all keys, creates more keys, and then reads later pages from the members
+/// in round-robin order.
 fn measure_pages(bench: &mut BenchSession<'_>, row: &str, store: &BenchStore) -> Result<()> {
     let key = "/registry/".into();
     let range_end = "/registry0".into();
@@ -148,7 +160,8 @@ fn measure_pages(bench: &mut BenchSession<'_>, row: &str, store: &BenchStore) ->
     Ok(())
 }
 
-/// Reads the next `pages` pages, at the revision of the list's first page. Returns the servers' CPU time per page in milliseconds, and the `count` field of each response.
+/// Reads the next `pages` pages, at the revision of the list's first page. Returns the servers' CPU
+/// time per page in milliseconds, and the `count` field of each response.
 fn read_pages(
     store: &BenchStore,
     request: &mut RangeRequest,
@@ -178,7 +191,8 @@ fn read_pages(
 fn show(bench: &mut BenchSession<'_>, row: &str, count: usize) {
     let [ours, baseline, etcd] = STORES;
     let lines = FIGURES.map(|(figure, title)| {
-        let values = [ours, baseline, etcd, VALKEY].map(|store_name| bench.report.median(row, store_name, figure));
+        let values = [ours, baseline, etcd, VALKEY]
+            .map(|store_name| bench.report.median(row, store_name, figure));
         [vec![title.to_owned()], values.map(number).into(), vec![number(values[0] / values[1])]]
             .concat()
     });

@@ -1,15 +1,17 @@
-//! Measures members without load: the CPU time of idle members, and the restart of a member with ten million keys that were written in ascending order.
+//! Measures members without load: the CPU time of idle members, and the restart of a member with
+//! ten million keys that were written in ascending order.
 
 use std::thread;
 use std::time::Instant;
 
-use super::{BenchSession, ETCD, BenchPart};
+use super::{BenchPart, BenchSession, ETCD};
 use crate::keys::{self, VALUE};
 use crate::report::{cell, number};
 use crate::store::BenchStore;
 use crate::{Result, store};
 
-pub(super) const IDLE: BenchPart = BenchPart { name: "idle", rows: || vec!["idle".into()], run: idle };
+pub(super) const IDLE: BenchPart =
+    BenchPart { name: "idle", rows: || vec!["idle".into()], run: idle };
 pub(super) const RESTART: BenchPart =
     BenchPart { name: "restart", rows: || vec!["restart".into()], run: restart };
 
@@ -36,7 +38,8 @@ fn idle(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
 fn restart(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
     let count = bench.options.keys.map_or(10_000_000, usize::from);
     // With its default quota, etcd cannot hold these keys.
-    let stores: Vec<_> = bench.measured().into_iter().filter(|store_name| *store_name != ETCD).collect();
+    let stores: Vec<_> =
+        bench.measured().into_iter().filter(|store_name| *store_name != ETCD).collect();
 
     bench.alternate(
         &stores,
@@ -65,7 +68,8 @@ fn restart(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Kills and restarts a member. Returns the seconds until it has served a get of `key`, and the value.
+/// Kills and restarts a member. Returns the seconds until it has served a get of `key`, and the
+/// value.
 pub(super) fn time_restart(store: &mut BenchStore, at: usize, key: usize) -> Result<(f64, String)> {
     let key = keys::name(key);
     store.wait_for_value(&store.members[at], &key)?;

@@ -1,8 +1,14 @@
 //! Finds the largest Kubernetes cluster whose traffic a store keeps up with.
 //!
-//! Each of N nodes has a lease object that is updated every 10 s, and a pod that is updated every 100 s. Three API servers, one at each member, share these writes. Each API server caches both kinds of objects through a watch, and lists them in pages once a minute. One of them compacts once a minute.
+//! Each of N nodes has a lease object that is updated every 10 s, and a pod that is updated every
+//! 100 s. Three API servers, one at each member, share these writes. Each API server caches both
+//! kinds of objects through a watch, and lists them in pages once a minute. One of them compacts
+//! once a minute.
 //!
-//! As in Kubernetes 1.38, the watches request no previous values, and gets are served from the cache. Such a get learns the store's revision by reading a missing key, and waits until the watch has reached that revision. A watch of one kind sees no changes of other kinds, so the API server requests progress notifications.
+//! As in Kubernetes 1.38, the watches request no previous values, and gets are served from the
+//! cache. Such a get learns the store's revision by reading a missing key, and waits until the
+//! watch has reached that revision. A watch of one kind sees no changes of other kinds, so the API
+//! server requests progress notifications.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -18,15 +24,16 @@ use mokv::proto::etcdserverpb::{
 use prost::Message;
 use tokio::time::{sleep_until, timeout_at};
 
-use super::{BenchSession, ETCD, BenchPart};
+use super::{BenchPart, BenchSession, ETCD};
 use crate::Result;
-use crate::http2::{self, GrpcConnection, BenchEndpoint, GrpcStream};
+use crate::http2::{self, BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::{self, COMPACT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
 use crate::report::{cell, number};
 use crate::watchers::WATCH;
 
-pub(super) const PART: BenchPart = BenchPart { name: "kubernetes", rows: || vec!["kubernetes".into()], run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "kubernetes", rows: || vec!["kubernetes".into()], run };
 
 const KINDS: [ObjectKind; 2] = [
     ObjectKind { prefix: "/registry/leases/kube-node-lease", value_bytes: 500, period_s: 10.0 },
@@ -45,7 +52,8 @@ const GET_INTERVAL: Duration = Duration::from_millis(50);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of writes in flight on a connection.
 const MAX_BACKLOG: usize = 1000;
-/// The ratio between the cluster sizes of two consecutive trials. The search ends at the first size that passes while the next larger one fails.
+/// The ratio between the cluster sizes of two consecutive trials. The search ends at the first size
+/// that passes while the next larger one fails.
 const STEP: f64 = 1.2;
 /// The memory limit: three quarters of 6 GiB, which a container of that size would give.
 const MEMORY: &str = "--max-memory-bytes=4608MiB";
@@ -113,7 +121,12 @@ fn run(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
 }
 
 /// Runs one trial on new servers, and returns whether they keep up with `nodes` nodes.
-fn probe(bench: &BenchSession<'_>, name: &'static str, nodes: usize, duration: Duration) -> Result<bool> {
+fn probe(
+    bench: &BenchSession<'_>,
+    name: &'static str,
+    nodes: usize,
+    duration: Duration,
+) -> Result<bool> {
     if nodes == 0 {
         return Err(format!("{name} keeps up with no cluster").into());
     }
@@ -126,12 +139,19 @@ fn probe(bench: &BenchSession<'_>, name: &'static str, nodes: usize, duration: D
     let began = Instant::now();
     let endpoints = store.endpoints()?;
     let cpu = store.cpu()?;
-    let mut tasks: Vec<TrafficTask> = vec![Box::pin(compact(endpoints[0].clone(), began, duration))];
+    let mut tasks: Vec<TrafficTask> =
+        vec![Box::pin(compact(endpoints[0].clone(), began, duration))];
     let gets = Rc::<RefCell<_>>::default();
     for (kind, revisions) in KINDS.into_iter().zip(revisions) {
         let created = revisions.iter().map(Cell::get).max().unwrap_or(0);
-        let objects =
-            Rc::new(ObjectSet { kind, revisions, created, began, duration, gets: Rc::clone(&gets) });
+        let objects = Rc::new(ObjectSet {
+            kind,
+            revisions,
+            created,
+            began,
+            duration,
+            gets: Rc::clone(&gets),
+        });
         for (number, member) in endpoints.iter().enumerate() {
             tasks.push(Box::pin(objects.clone().write(member.clone(), number)));
             tasks.push(Box::pin(objects.clone().watch(member.clone())));
@@ -143,7 +163,8 @@ fn probe(bench: &BenchSession<'_>, name: &'static str, nodes: usize, duration: D
     let p99_ms = times.map(|times| quantile_ms(&mut times.concat(), 0.99));
     let cores = (store.cpu()? - cpu).div_duration_f64(began.elapsed());
     let result = p99_ms.as_ref().map_or_else(ToString::to_string, |ms| {
-        let [median, p99] = [0.5, 0.99].map(|share| number(quantile_ms(&mut gets.borrow_mut(), share)));
+        let [median, p99] =
+            [0.5, 0.99].map(|share| number(quantile_ms(&mut gets.borrow_mut(), share)));
         format!("p99 of writes {} ms; gets {median} ms, p99 {p99} ms", number(*ms))
     });
     eprintln!("  {name}, {nodes} nodes for {duration:?}: {result}; {cores:.2} cores");
@@ -155,7 +176,8 @@ impl ObjectKind {
         (format!("{}/", self.prefix).into(), format!("{}0", self.prefix).into())
     }
 
-    /// Returns the transaction with which Kubernetes updates an object. The value begins with the planned time of the write, so that watchers can measure their lag.
+    /// Returns the transaction with which Kubernetes updates an object. The value begins with the
+    /// planned time of the write, so that watchers can measure their lag.
     fn update(self, node: usize, revision: i64, planned: Duration) -> Vec<u8> {
         let mut value = (planned.as_micros() as u64).to_be_bytes().to_vec();
         value.resize(self.value_bytes, b'v');
@@ -189,7 +211,8 @@ impl ObjectSet {
         (self.duration.as_secs_f64() * self.revisions.len() as f64 / self.kind.period_s) as u64
     }
 
-    /// Makes one API server's share of the writes, each at its planned time. Returns their latencies.
+    /// Makes one API server's share of the writes, each at its planned time. Returns their
+    /// latencies.
     async fn write(self: Rc<Self>, member: BenchEndpoint, number: usize) -> Result<Vec<Duration>> {
         let mut connection = GrpcConnection::open(&member, TXN).await?;
         let mut writes = (number as u64..self.writes()).step_by(API_SERVERS).peekable();
@@ -198,7 +221,8 @@ impl ObjectSet {
 
         loop {
             while connection.backlog() < MAX_BACKLOG
-                && let Some(write) = writes.next_if(|next_write| self.planned(*next_write) <= self.began.elapsed())
+                && let Some(write) =
+                    writes.next_if(|next_write| self.planned(*next_write) <= self.began.elapsed())
             {
                 let revision = self.revisions[node(write)].get();
                 connection
@@ -221,7 +245,8 @@ impl ObjectSet {
         }
     }
 
-    /// Receives the event of every write, and makes cached gets meanwhile. Fails if an event or a get takes longer than `MAX_LAG`.
+    /// Receives the event of every write, and makes cached gets meanwhile. Fails if an event or a
+    /// get takes longer than `MAX_LAG`.
     async fn watch(self: Rc<Self>, member: BenchEndpoint) -> Result<Vec<Duration>> {
         let mut stream = GrpcStream::open(&member.addr, WATCH).await?;
         let mut reader = GrpcConnection::open(&member, RANGE).await?;
@@ -262,7 +287,11 @@ impl ObjectSet {
         let began = Instant::now();
         let request = RangeRequest { key: self.kind.prefix.into(), limit: 1, ..<_>::default() };
         let response = RangeResponse::decode(&*reader.call(&request.encode_to_vec()).await?)?;
-        Ok(CachedGet { began, revision: response.header.unwrap_or_default().revision, next_request_at: began })
+        Ok(CachedGet {
+            began,
+            revision: response.header.unwrap_or_default().revision,
+            next_request_at: began,
+        })
     }
 
     /// Checks a watch response. Returns the revision up to which the cache is complete after it.
@@ -286,7 +315,8 @@ impl ObjectSet {
         Ok(revision)
     }
 
-    /// Lists all objects at one revision, once a minute. The lists of the API servers are staggered.
+    /// Lists all objects at one revision, once a minute. The lists of the API servers are
+    /// staggered.
     async fn list(self: Rc<Self>, member: BenchEndpoint, number: usize) -> Result<Vec<Duration>> {
         for at in minutes(MINUTE * number as u32 / API_SERVERS as u32, self.duration) {
             sleep_until((self.began + at).into()).await;
@@ -327,7 +357,11 @@ impl CachedGet {
 }
 
 /// Compacts once a minute, to the revision that the store had at the previous compaction.
-async fn compact(member: BenchEndpoint, began: Instant, duration: Duration) -> Result<Vec<Duration>> {
+async fn compact(
+    member: BenchEndpoint,
+    began: Instant,
+    duration: Duration,
+) -> Result<Vec<Duration>> {
     let mut revision = keys::revisions(&member, 0).await?.0 / 2;
     for at in minutes(PROBE / 2, duration) {
         sleep_until((began + at).into()).await;

@@ -1,4 +1,5 @@
-//! Helpers for the benchmarks with gigabytes of values and history. They fill a store, and measure a member's restart and the time that an empty member needs to catch up.
+//! Helpers for the benchmarks with gigabytes of values and history. They fill a store, and measure
+//! a member's restart and the time that an empty member needs to catch up.
 
 use std::time::{Duration, Instant};
 use std::{fmt, fs};
@@ -7,11 +8,11 @@ use mokv::prng::Prng;
 
 use super::idle_and_restart::time_restart;
 use super::{BenchSession, ETCD};
-use crate::http2::{self, GrpcConnection, BenchEndpoint};
-use crate::keys::{self, PUT, RANGE, CallWorkload};
+use crate::http2::{self, BenchEndpoint, GrpcConnection};
+use crate::keys::{self, CallWorkload, PUT, RANGE};
 use crate::load::{self, LoadShape};
 use crate::report::number;
-use crate::store::{self, POLL_INTERVAL, BenchServer, BenchStore};
+use crate::store::{self, BenchServer, BenchStore, POLL_INTERVAL};
 use crate::{Result, etcd};
 
 /// The number of overwritten values per key that remain in the history after a compaction.
@@ -72,7 +73,11 @@ impl LargeDataset {
     }
 
     /// Returns a dataset for each selected size. Fails unless the disk has space for the largest.
-    pub(super) fn select(bench: &BenchSession<'_>, part: &str, default: &[u64]) -> Result<Vec<LargeDataset>> {
+    pub(super) fn select(
+        bench: &BenchSession<'_>,
+        part: &str,
+        default: &[u64],
+    ) -> Result<Vec<LargeDataset>> {
         let options = bench.options;
         let sizes = if options.sizes.is_empty() { default } else { &options.sizes };
 
@@ -80,7 +85,8 @@ impl LargeDataset {
         let needed = largest.saturating_mul(DISK_FACTOR).saturating_add(SPARE_DISK_BYTES);
         let disk = rustix::fs::statvfs(&bench.data)?;
         if disk.f_bavail * disk.f_frsize < needed {
-            let [needed, free] = [needed, disk.f_bavail * disk.f_frsize].map(|size_bytes| size_bytes as f64 / 1e9);
+            let [needed, free] =
+                [needed, disk.f_bavail * disk.f_frsize].map(|size_bytes| size_bytes as f64 / 1e9);
             let needed = number(needed);
             let free = number(free);
             let path = bench.data.display();
@@ -105,7 +111,11 @@ impl LargeDataset {
     }
 
     /// Starts a store, and fills it as fast as it accepts the puts.
-    pub(super) fn start(&self, bench: &mut BenchSession<'_>, name: &'static str) -> Result<BenchStore> {
+    pub(super) fn start(
+        &self,
+        bench: &mut BenchSession<'_>,
+        name: &'static str,
+    ) -> Result<BenchStore> {
         let store = bench.start(name, &[], false)?;
         let began = Instant::now();
         self.fill(&store.leader)?;
@@ -130,13 +140,18 @@ impl LargeDataset {
     }
 
     /// Measures the memory of the members, the restart of each, and the catch-up of an empty one.
-    pub(super) fn recover(&self, bench: &mut BenchSession<'_>, mut store: BenchStore) -> Result<()> {
+    pub(super) fn recover(
+        &self,
+        bench: &mut BenchSession<'_>,
+        mut store: BenchStore,
+    ) -> Result<()> {
         let name = store.name;
         let members = store.servers.len();
         let resident = store.memory()? as f64 / members as f64 / self.bytes;
         bench.report.record(&self.row, name, &[("resident_bytes_a_byte", resident)]);
 
-        // Restart every member, because each has a different amount of log to replay after its last snapshot.
+        // Restart every member, because each has a different amount of log to replay after its last
+        // snapshot.
         for member in 0..members {
             let seconds = time_restart(&mut store, member, 0)?.0;
             let server = &store.servers[member];
@@ -159,11 +174,16 @@ impl LargeDataset {
     }
 
     /// Replaces a follower by an empty member while the others take puts.
-    pub(super) fn catch_up(&self, store: &mut BenchStore, per_second: f64) -> Result<CatchUpResult> {
+    pub(super) fn catch_up(
+        &self,
+        store: &mut BenchStore,
+        per_second: f64,
+    ) -> Result<CatchUpResult> {
         store.settle()?;
         store.leader = store.wait_for_leader()?;
 
-        // Never pick the first member: without its data, mökv's first member would bootstrap a new cluster.
+        // Never pick the first member: without its data, mökv's first member would bootstrap a new
+        // cluster.
         let at = if store.leader_index()? == 1 { 2 } else { 1 };
         let member = BenchEndpoint::plain(&store.members[at]);
         let mut others = store.endpoints()?;
@@ -171,7 +191,8 @@ impl LargeDataset {
 
         store.servers[at].kill();
         fs::remove_dir_all(store.servers[at].directory())?;
-        // Sync now. The file system frees the blocks at its next commit, and the measured writes would wait for that.
+        // Sync now. The file system frees the blocks at its next commit, and the measured writes
+        // would wait for that.
         rustix::fs::sync();
         if store.name == ETCD {
             etcd::add_again(store, at)?;

@@ -12,14 +12,15 @@ use prost::Message;
 use rustix::process::Signal;
 
 use super::large::LargeDataset;
-use super::{BenchSession, ETCD, BenchPart};
+use super::{BenchPart, BenchSession, ETCD};
 use crate::http2::GrpcConnection;
 use crate::keys::{self, PUT};
 use crate::report::cell;
-use crate::store::{self, POLL_INTERVAL, BenchStore};
+use crate::store::{self, BenchStore, POLL_INTERVAL};
 use crate::{Result, load};
 
-pub(super) const PART: BenchPart = BenchPart { name: "migrate", rows: || ROWS.map(String::from).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "migrate", rows: || ROWS.map(String::from).into(), run };
 
 const ROWS: [&str; 2] = ["migrate-large", "migrate-small"];
 const FIGURES: [&str; 5] = ["check_s", "freeze_s", "stop_s", "start_s", "pause_s"];
@@ -105,7 +106,8 @@ fn migrate(mut store: BenchStore, program: &OsStr) -> Result<[Duration; 5]> {
     Ok([last_write - began, freeze, stopped - frozen, start, freeze + start])
 }
 
-/// Freezes etcd while a client writes. Returns the time and the revision of the last acknowledged put.
+/// Freezes etcd while a client writes. Returns the time and the revision of the last acknowledged
+/// put.
 fn freeze(store: &BenchStore) -> Result<(Instant, i64)> {
     let leader = &store.leader;
     let is_done = AtomicBool::new(false);

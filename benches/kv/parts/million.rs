@@ -1,4 +1,5 @@
-//! Measures stores with a million keys: their memory, and the tail latency of puts across snapshots.
+//! Measures stores with a million keys: their memory, and the tail latency of puts across
+//! snapshots.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -8,9 +9,9 @@ use std::time::Duration;
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
 
-use super::{BenchSession, BenchPart, STORES};
+use super::{BenchPart, BenchSession, STORES};
 use crate::Result;
-use crate::keys::{self, PAYLOAD_BYTES, VALUE, CallWorkload};
+use crate::keys::{self, CallWorkload, PAYLOAD_BYTES, VALUE};
 use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::{cell, number};
 use crate::store::{self, BenchStore};
@@ -21,7 +22,8 @@ pub(super) const PART: BenchPart =
 const MEMORY: &str = "memory";
 const TAIL: &str = "tail";
 const REDIS: &str = "Redis";
-/// The pause before memory is measured, as a multiple of `--seconds`. It lets garbage collection and a running snapshot finish.
+/// The pause before memory is measured, as a multiple of `--seconds`. It lets garbage collection
+/// and a running snapshot finish.
 const REST: u32 = 10;
 /// The minimum duration of the open loop, as a multiple of `--seconds`.
 const OPEN_LOOP: u32 = 4;
@@ -90,7 +92,8 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Measures the saturated put rate, and then puts at half that rate until every member has taken a snapshot.
+/// Measures the saturated put rate, and then puts at half that rate until every member has taken a
+/// snapshot.
 fn measure_tail(bench: &mut BenchSession<'_>, store: &mut BenchStore, keys: usize) -> Result<()> {
     let load = LoadShape { keys, ..LoadShape::new(CallWorkload::Put, 24, 40) };
     let endpoints = store.endpoints()?;
@@ -142,7 +145,11 @@ fn redis_memory(bench: &BenchSession<'_>, count: usize) -> Result<usize> {
         let sets = batch.clone().map(|key| format!("SET {} {value}\r\n", keys::name(key)));
         socket.write_all(String::from_iter(sets).as_bytes())?;
         for _ in batch {
-            replies.next().transpose()?.filter(|reply| reply == "+OK").ok_or("Redis refused a key")?;
+            replies
+                .next()
+                .transpose()?
+                .filter(|reply| reply == "+OK")
+                .ok_or("Redis refused a key")?;
         }
     }
 

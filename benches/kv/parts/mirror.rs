@@ -1,6 +1,9 @@
-//! Compares `mokv mirror` with `etcdctl make-mirror`, each copying from a single etcd member to a single mökv member.
+//! Compares `mokv mirror` with `etcdctl make-mirror`, each copying from a single etcd member to a
+//! single mökv member.
 //!
-//! The copy rate includes the tool's start-up. etcdctl is stopped 5 s after its first key, because it would need hours over a distant link. After the copy by `mokv mirror`, the source gets 3,000 puts per second for 5 s. The lag is the time until the target has the last of these puts.
+//! The copy rate includes the tool's start-up. etcdctl is stopped 5 s after its first key, because
+//! it would need hours over a distant link. After the copy by `mokv mirror`, the source gets 3,000
+//! puts per second for 5 s. The lag is the time until the target has the last of these puts.
 
 use std::num::NonZeroUsize;
 use std::process::Command;
@@ -13,7 +16,7 @@ use mokv_test_support::process::Process;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{BASELINE, BenchSession, ETCD, MOKV, BenchPart, single_member};
+use super::{BASELINE, BenchPart, BenchSession, ETCD, MOKV, single_member};
 use crate::report::cell;
 use crate::store::{self, POLL_INTERVAL};
 use crate::{Result, keys, link, load};
@@ -23,9 +26,19 @@ pub(super) const PART: BenchPart =
 
 /// The rows. Consecutive rows with the same value size share one source server.
 const ROWS: [MirrorRow; 3] = [
-    MirrorRow { name: "mirror-near", is_far: false, value_bytes: keys::VALUE.len(), key_divisor: 1 },
+    MirrorRow {
+        name: "mirror-near",
+        is_far: false,
+        value_bytes: keys::VALUE.len(),
+        key_divisor: 1,
+    },
     MirrorRow { name: "mirror-far", is_far: true, value_bytes: keys::VALUE.len(), key_divisor: 1 },
-    MirrorRow { name: "mirror-large-values", is_far: false, value_bytes: 16 << 10, key_divisor: 50 },
+    MirrorRow {
+        name: "mirror-large-values",
+        is_far: false,
+        value_bytes: 16 << 10,
+        key_divisor: 50,
+    },
 ];
 const FIGURES: [&str; 4] = ["keys_per_second", "peak_mib", "writes_per_second", "lag_ms"];
 
@@ -52,7 +65,9 @@ struct MirrorRow {
 }
 
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
-    let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.iter().any(|selected| selected == row.name)));
+    let rows = Vec::from_iter(
+        ROWS.into_iter().filter(|row| names.iter().any(|selected| selected == row.name)),
+    );
     let mut tools = bench.measured();
     tools.retain(|name| *name != BASELINE);
 
@@ -90,7 +105,8 @@ fn fill(addr: &str, count: usize, value_bytes: usize) -> Result<()> {
         return keys::create(addr, 0..count);
     }
 
-    // Use the client crate, because the lightweight load generator lacks the stream flow control that large requests need.
+    // Use the client crate, because the lightweight load generator lacks the stream flow control
+    // that large requests need.
     load::block_on(LIMIT, async {
         let client = connect(addr)?;
         let value = Bytes::from(vec![b'v'; value_bytes]);
@@ -113,8 +129,15 @@ fn connect(addr: &str) -> Result<Client> {
 }
 
 /// Returns the [`FIGURES`] of one tool, with a new target.
-fn measure(bench: &BenchSession<'_>, tool: &str, row: MirrorRow, source: &str, keys: usize) -> Result<[f64; 4]> {
-    let (_target, target) = single_member::start(bench, MOKV, &["--shards=1"], &bench.data.join("target"))?;
+fn measure(
+    bench: &BenchSession<'_>,
+    tool: &str,
+    row: MirrorRow,
+    source: &str,
+    keys: usize,
+) -> Result<[f64; 4]> {
+    let (_target, target) =
+        single_member::start(bench, MOKV, &["--shards=1"], &bench.data.join("target"))?;
     let endpoint = if row.is_far { link::distant(target.clone())? } else { target.clone() };
     let mut command = Command::new(match tool {
         ETCD => env::var_os("ETCDCTL").unwrap_or_else(|| "etcdctl".into()),
@@ -138,7 +161,8 @@ fn measure(bench: &BenchSession<'_>, tool: &str, row: MirrorRow, source: &str, k
     Ok([rate, peak_mib, writes, lag.as_secs_f64() * 1000.0])
 }
 
-/// Returns the keys per second that reach the target. Measures until the target has all keys, or for `limit` after the first key.
+/// Returns the keys per second that reach the target. Measures until the target has all keys, or
+/// for `limit` after the first key.
 fn copy_rate(mirror: &mut Process, target: &str, keys: usize, limit: Duration) -> Result<f64> {
     let began = Instant::now();
     let mut first = None;
@@ -159,7 +183,8 @@ fn copy_rate(mirror: &mut Process, target: &str, keys: usize, limit: Duration) -
     }
 }
 
-/// Overwrites keys of the source. Returns the rate of these puts, and the time until the target has the last one.
+/// Overwrites keys of the source. Returns the rate of these puts, and the time until the target has
+/// the last one.
 async fn follow(
     source: &str,
     target: &str,

@@ -1,4 +1,5 @@
-//! Runs the benchmarks of `make bench`, and writes their results. Each benchmark is a "part", and has named rows that can be selected one by one.
+//! Runs the benchmarks of `make bench`, and writes their results. Each benchmark is a "part", and
+//! has named rows that can be selected one by one.
 
 mod archive;
 mod cloud;
@@ -9,6 +10,7 @@ mod event;
 mod flags;
 mod ghz;
 mod growth;
+mod idle_and_restart;
 mod kubernetes;
 mod large;
 mod migrate;
@@ -22,7 +24,6 @@ mod plot;
 mod quotas;
 mod rates;
 mod recovery;
-mod idle_and_restart;
 mod shards;
 mod single_member;
 mod table;
@@ -143,7 +144,11 @@ impl<'a> BenchSession<'a> {
     /// Runs the selected parts. A part that fails does not stop the others.
     pub(crate) fn run(mut self, machine: &str) -> Result<()> {
         let names = &self.options.names;
-        let is_known = |name| PARTS.iter().any(|candidate| name == candidate.name || (candidate.rows)().contains(name));
+        let is_known = |name| {
+            PARTS
+                .iter()
+                .any(|candidate| name == candidate.name || (candidate.rows)().contains(name))
+        };
         if let Some(name) = names.iter().find(|name| !is_known(*name)) {
             return Err(format!("unknown part or row {name}\n{}", help()).into());
         }
@@ -217,7 +222,8 @@ impl<'a> BenchSession<'a> {
         }
     }
 
-    /// Returns the order of the measurements: each of `variants` once per round. Every other round is reversed, so that a drift in the machine's speed affects all alike.
+    /// Returns the order of the measurements: each of `variants` once per round. Every other round
+    /// is reversed, so that a drift in the machine's speed affects all alike.
     fn round_order<T: Copy>(&self, variants: &[T]) -> Vec<T> {
         let both_ways = variants.iter().chain(variants.iter().rev());
         both_ways.cycle().take(self.rounds * variants.len()).copied().collect()
@@ -237,7 +243,8 @@ impl<'a> BenchSession<'a> {
         self.start_in(if name == MOKV { "mokv" } else { name }, name, flags, tls)
     }
 
-    /// Like `start`, in the subdirectory `directory`, so that several clusters of one store can run at once.
+    /// Like `start`, in the subdirectory `directory`, so that several clusters of one store can run
+    /// at once.
     fn start_in(
         &self,
         directory: &str,
@@ -251,12 +258,15 @@ impl<'a> BenchSession<'a> {
             FLOOR => floor::start(&data)?,
             _ => mokv::start_with(name, &self.program(name), flags, &data, tls)?,
         };
-        let pids: Vec<_> = store.servers.iter().map(|server| server.process.id().to_string()).collect();
+        let pids: Vec<_> =
+            store.servers.iter().map(|server| server.process.id().to_string()).collect();
         eprintln!("{name}: pids {}, leader {}", pids.join(","), store.leader_process()?);
         Ok(store)
     }
 
-    /// Returns the command for member `at`, without a data directory. The member listens at `client` and `peer`, and the members dial each other at `urls`. mökv is started with etcd's flags, with which it uses only TCP, so that a delay proxy carries all its messages.
+    /// Returns the command for member `at`, without a data directory. The member listens at
+    /// `client` and `peer`, and the members dial each other at `urls`. mökv is started with etcd's
+    /// flags, with which it uses only TCP, so that a delay proxy carries all its messages.
     fn linked_member(
         &self,
         name: &str,
@@ -292,7 +302,8 @@ impl<'a> BenchSession<'a> {
         Ok(store)
     }
 
-    /// Starts and prepares `stores`, and measures them alternately. While one store is measured, the others are paused.
+    /// Starts and prepares `stores`, and measures them alternately. While one store is measured,
+    /// the others are paused.
     fn alternate(
         &mut self,
         stores: &[&'static str],
@@ -315,7 +326,8 @@ impl<'a> BenchSession<'a> {
         Ok(())
     }
 
-    /// Returns the median of a figure for mökv, the baseline and etcd. It is NaN for a store that was not measured.
+    /// Returns the median of a figure for mökv, the baseline and etcd. It is NaN for a store that
+    /// was not measured.
     fn medians(&self, row: &str, figure: &str) -> [f64; 3] {
         STORES.map(|store| self.report.median(row, store, figure))
     }

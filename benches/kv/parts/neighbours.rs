@@ -1,9 +1,12 @@
-//! Measures the latency of a quiet client while a noisy neighbour, another client, saturates the same member.
+//! Measures the latency of a quiet client while a noisy neighbour, another client, saturates the
+//! same member.
 //!
-//! The noisy client runs a closed loop on its own thread. The quiet client has another IP address. On three connections it gets, puts and renews a lease, each about a hundred times per second.
+//! The noisy client runs a closed loop on its own thread. The quiet client has another IP address.
+//! On three connections it gets, puts and renews a lease, each about a hundred times per second.
 //!
-//! A round lasts 4 s, on a new member. `--io uring,epoll --executors 1,4` gives a table for each combination.
-//! `beside-import` imports values of 200 bytes, and its rate counts batches of 127 keys.
+//! A round lasts 4 s, on a new member. `--io uring,epoll --executors 1,4` gives a table for each
+//! combination. `beside-import` imports values of 200 bytes, and its rate counts batches of 127
+//! keys.
 
 use std::cell::Cell;
 use std::io::Write;
@@ -21,9 +24,9 @@ use mokv_test_support::{binary, grpc};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::{BenchSession, MOKV, BenchPart, quotas, single_member};
+use super::{BenchPart, BenchSession, MOKV, quotas, single_member};
 use crate::channel::GrpcChannel;
-use crate::http2::{GrpcConnection, BenchEndpoint};
+use crate::http2::{BenchEndpoint, GrpcConnection};
 use crate::keys::{self, PUT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
@@ -40,8 +43,10 @@ const ROWS: [NoisyNeighbourRow; 10] = [
     NoisyNeighbourRow::new("beside-compares", TXN, 4, 16, compare),
     NoisyNeighbourRow::new("beside-transactions", TXN, 4, 64, || transaction(0)),
     NoisyNeighbourRow::new("beside-large-puts", PUT, 4, 16, || put(7, 256 << 10).encode_to_vec()),
-    NoisyNeighbourRow::new("beside-refused-puts", PUT, 24, 200, || keys::put(KEYS).encode_to_vec()).rejected(),
-    NoisyNeighbourRow::new("beside-refused-transactions", TXN, 4, 64, || transaction(KEYS)).rejected(),
+    NoisyNeighbourRow::new("beside-refused-puts", PUT, 24, 200, || keys::put(KEYS).encode_to_vec())
+        .rejected(),
+    NoisyNeighbourRow::new("beside-refused-transactions", TXN, 4, 64, || transaction(KEYS))
+        .rejected(),
     NoisyNeighbourRow { name: "beside-import", noisy_load: NoisyLoad::Import },
 ];
 const FIGURES: [&str; 5] =
@@ -50,13 +55,15 @@ const FIGURES: [&str; 5] =
 /// The number of keys in the store. The compare of `beside-compares` visits all of them.
 const KEYS: usize = 10_000;
 const VALUE_BYTES: usize = 500;
-/// The time that the noisy client gets to connect and fill the server's queues before the measurement.
+/// The time that the noisy client gets to connect and fill the server's queues before the
+/// measurement.
 const RAMP: Duration = Duration::from_secs(1);
 /// The length of a measurement, as a multiple of `--seconds`.
 const LENGTH: u32 = 4;
 /// The deadline of each call. A failed call of the quiet client counts with this latency.
 const DEADLINE: Duration = Duration::from_mins(1);
-/// The largest request that the lightweight load generator sends. A larger one may need stream flow control, which that generator lacks.
+/// The largest request that the lightweight load generator sends. A larger one may need stream flow
+/// control, which that generator lacks.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 const LEASE: i64 = 7;
@@ -83,7 +90,8 @@ struct NoisyClosedLoop {
     /// The calls in flight on each connection.
     calls: usize,
     request: fn() -> Vec<u8>,
-    /// If set, a quota rejects the keys from [`KEYS`] on, so every call fails. Only mökv is measured.
+    /// If set, a quota rejects the keys from [`KEYS`] on, so every call fails. Only mökv is
+    /// measured.
     is_rejected: bool,
 }
 
@@ -130,7 +138,9 @@ fn compare_stores(bench: &mut BenchSession<'_>, names: &[String], flags: &[&str]
     let mut lines = Vec::new();
     for row in ROWS.into_iter().filter(|row| names.iter().any(|name| name == row.name)) {
         let label = format!("{} {}", row.name, flags.join(" "));
-        for name in bench.round_order(&if row.is_rejected() { vec![MOKV] } else { bench.measured() }) {
+        for name in
+            bench.round_order(&if row.is_rejected() { vec![MOKV] } else { bench.measured() })
+        {
             let figures = measure(bench, name, flags, row)
                 .map_err(|error| format!("{label} on {name}: {error}"))?;
             bench.report.record(&label, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
@@ -146,7 +156,12 @@ fn compare_stores(bench: &mut BenchSession<'_>, names: &[String], flags: &[&str]
 }
 
 /// Returns the [`FIGURES`] of one row on a new member.
-fn measure(bench: &BenchSession<'_>, name: &str, flags: &[&str], row: NoisyNeighbourRow) -> Result<[f64; 5]> {
+fn measure(
+    bench: &BenchSession<'_>,
+    name: &str,
+    flags: &[&str],
+    row: NoisyNeighbourRow,
+) -> Result<[f64; 5]> {
     let (_server, addr) = single_member::start(bench, name, flags, &bench.data.join("member"))?;
     let mut puts = (0..KEYS).map(|key| put(key, VALUE_BYTES).encode_to_vec());
     load::block_on(Duration::ZERO, http2::call(&addr, PUT, 64, |_, _| puts.next()))?;
@@ -161,7 +176,8 @@ fn measure(bench: &BenchSession<'_>, name: &str, flags: &[&str], row: NoisyNeigh
     let planned = end - Instant::now();
     let member = addr.clone();
     let noisy_client = thread::spawn(move || {
-        // Lower this thread's priority, so that the quiet client does not wait for it if they share a core.
+        // Lower this thread's priority, so that the quiet client does not wait for it if they share
+        // a core.
         rustix::process::nice(19).map_err(|error| error.to_string())?;
         let answered = match row.noisy_load {
             NoisyLoad::Loop(calls) => load::block_on(planned, saturate(member, calls, begin, end)),
@@ -190,7 +206,8 @@ fn measure(bench: &BenchSession<'_>, name: &str, flags: &[&str], row: NoisyNeigh
     ])
 }
 
-/// Runs the noisy client's load until `end`. Returns the number of calls that completed between `begin` and `end`.
+/// Runs the noisy client's load until `end`. Returns the number of calls that completed between
+/// `begin` and `end`.
 async fn saturate(addr: String, row: NoisyClosedLoop, begin: Instant, end: Instant) -> Result<u32> {
     let request = (row.request)();
     let answered = Rc::new(Cell::new(0));
@@ -210,7 +227,8 @@ async fn saturate(addr: String, row: NoisyClosedLoop, begin: Instant, end: Insta
                 let next = |_, response: Option<&[u8]>| {
                     (response.is_none() || count_and_continue()).then(|| request.clone())
                 };
-                let mut connection = GrpcConnection::open(&BenchEndpoint::plain(&addr), row.path).await?;
+                let mut connection =
+                    GrpcConnection::open(&BenchEndpoint::plain(&addr), row.path).await?;
                 connection.expects_errors = row.is_rejected;
                 return connection.run(row.calls, next).await.map(drop);
             }
@@ -238,7 +256,8 @@ async fn saturate(addr: String, row: NoisyClosedLoop, begin: Instant, end: Insta
     Ok(answered.get())
 }
 
-/// Feeds lines to `mokv import` until `end`. Returns the number of batches that it has read since `begin`.
+/// Feeds lines to `mokv import` until `end`. Returns the number of batches that it has read since
+/// `begin`.
 fn import(addr: &str, begin: Instant, end: Instant) -> Result<u32> {
     let mut command = Command::new(binary::mokv());
     command.args(["import", "--timeout=1m", "--endpoints", addr]);

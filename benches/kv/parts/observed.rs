@@ -1,10 +1,11 @@
-//! Measures the overhead of observability: the same calls with and without `mokv top` running, and with and without an audit log.
+//! Measures the overhead of observability: the same calls with and without `mokv top` running, and
+//! with and without an audit log.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use super::{BenchSession, MOKV, BenchPart};
+use super::{BenchPart, BenchSession, MOKV};
 use crate::keys::CallWorkload;
 use crate::load::LoadShape;
 use crate::report::cell;
@@ -39,9 +40,15 @@ const ROWS: [ObserverRow; 3] = [
 const VARIANTS: [&str; 2] = ["with", "without"];
 
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
-    let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.iter().any(|selected| selected == row.name)));
-    let is_needed = |observer: &ObserverKind| *observer == ObserverKind::Plain || rows.iter().any(|row| row.observer == *observer);
-    let observers = Vec::from_iter([ObserverKind::Plain, ObserverKind::Top, ObserverKind::Audit].into_iter().filter(is_needed));
+    let rows = Vec::from_iter(
+        ROWS.into_iter().filter(|row| names.iter().any(|selected| selected == row.name)),
+    );
+    let is_needed = |observer: &ObserverKind| {
+        *observer == ObserverKind::Plain || rows.iter().any(|row| row.observer == *observer)
+    };
+    let observers = Vec::from_iter(
+        [ObserverKind::Plain, ObserverKind::Top, ObserverKind::Audit].into_iter().filter(is_needed),
+    );
 
     // All members write to one audit log. The next cluster's start removes the file.
     let audit = format!("--audit-log={}", bench.data.join("mokv/audit.log").display());
@@ -49,12 +56,15 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     for observer in bench.round_order(&observers) {
         let flags = Vec::from_iter((observer == ObserverKind::Audit).then_some(&*audit));
         let store = bench.start_filled(MOKV, &flags, false)?;
-        for row in rows.iter().filter(|row| observer == ObserverKind::Plain || observer == row.observer) {
+        for row in
+            rows.iter().filter(|row| observer == ObserverKind::Plain || observer == row.observer)
+        {
             let endpoints = store.endpoints()?;
             let leader = &store.leader;
             let measure =
                 || LoadShape::new(row.workload, 24, 40).measure(&store, &endpoints, bench.duration);
-            let measured = if observer == ObserverKind::Top { beside_top(leader, measure) } else { measure() };
+            let measured =
+                if observer == ObserverKind::Top { beside_top(leader, measure) } else { measure() };
             bench.report.record(
                 row.name,
                 VARIANTS[usize::from(observer == ObserverKind::Plain)],

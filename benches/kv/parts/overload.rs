@@ -1,6 +1,9 @@
-//! Offers a cluster more puts than its links or its disks can carry, and counts the puts that complete within their deadline.
+//! Offers a cluster more puts than its links or its disks can carry, and counts the puts that
+//! complete within their deadline.
 //!
-//! A closed loop first measures the capacity of each store. Puts then arrive at all members at a multiple of that rate. Each put has a deadline, and is retried once if it fails. Meanwhile a quiet client makes small puts and renews a lease.
+//! A closed loop first measures the capacity of each store. Puts then arrive at all members at a
+//! multiple of that rate. Each put has a deadline, and is retried once if it fails. Meanwhile a
+//! quiet client makes small puts and renews a lease.
 
 use std::cell::Cell;
 use std::net::Ipv4Addr;
@@ -15,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cloud::{CloudCluster, CloudConditions, ZONES};
-use super::{BenchSession, BenchPart};
+use super::{BenchPart, BenchSession};
 use crate::channel::GrpcChannel;
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
@@ -24,7 +27,8 @@ use crate::{Result, keys, store};
 pub(super) const PART: BenchPart =
     BenchPart { name: "overload", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-/// The time per byte at 2 MB/s. At this speed the cluster reaches its limit long before this machine does.
+/// The time per byte at 2 MB/s. At this speed the cluster reaches its limit long before this
+/// machine does.
 const SLOW_BYTE: Duration = Duration::from_nanos(500);
 const SLOW_LINKS: CloudConditions = CloudConditions { link_byte: SLOW_BYTE, ..ZONES };
 const SLOW_DISKS: CloudConditions = CloudConditions { disk_byte: SLOW_BYTE, ..ZONES };
@@ -58,11 +62,13 @@ struct OverloadRow {
 /// The state of the cluster when the overload begins.
 #[derive(Clone, Copy, PartialEq)]
 enum OverloadOnset {
-    /// The cluster's latest writes ran at the limited speed, and the next segment of mökv's log is ready.
+    /// The cluster's latest writes ran at the limited speed, and the next segment of mökv's log is
+    /// ready.
     Settled,
     /// mökv is still filling the next segment of its log with zeros.
     Zeroing,
-    /// The cluster's latest writes ran at full speed, as on a cloud volume whose burst credits then run out.
+    /// The cluster's latest writes ran at full speed, as on a cloud volume whose burst credits then
+    /// run out.
     Sudden,
 }
 
@@ -104,7 +110,12 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures one factor of a row on a new cluster.
-fn measure(bench: &mut BenchSession<'_>, name: &'static str, row: &OverloadRow, factor: f64) -> Result<()> {
+fn measure(
+    bench: &mut BenchSession<'_>,
+    name: &'static str,
+    row: &OverloadRow,
+    factor: f64,
+) -> Result<()> {
     let mut cluster = CloudCluster::start(bench, name)?;
     let members = cluster.store.members.clone();
     let duration = bench.duration * LENGTH;
@@ -114,7 +125,8 @@ fn measure(bench: &mut BenchSession<'_>, name: &'static str, row: &OverloadRow, 
     cluster.set_conditions(&row.conditions)?;
     let capacity = load::block_on(duration, capacity(&members, duration))?;
 
-    // The closed loop has made mökv start zeroing its next log segment. Remove the delays, so that the zeroing finishes quickly.
+    // The closed loop has made mökv start zeroing its next log segment. Remove the delays, so that
+    // the zeroing finishes quickly.
     if row.onset != OverloadOnset::Zeroing {
         cluster.set_conditions(&CloudConditions::default())?;
         std::thread::sleep(DEADLINE);
@@ -145,7 +157,9 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
     sleep(duration).await;
     let answered = writer.answered.get();
 
-    // Keep writing until the log has passed a quarter of its segment, which starts the zeroing of the next one. The last puts complete at the limited speed, so the cluster's latency estimates reflect that speed.
+    // Keep writing until the log has passed a quarter of its segment, which starts the zeroing of
+    // the next one. The last puts complete at the limited speed, so the cluster's latency estimates
+    // reflect that speed.
     sleep(DEADLINE / 2).await;
     drop(loops);
     sleep(DEADLINE).await;
@@ -192,7 +206,8 @@ async fn offer(
     Ok([capacity, percent, (failed_early + failed) as f64, before_ms, quiet_ms, after_ms])
 }
 
-/// Makes puts and lease renewals at the members in round-robin order. Returns the number of failures, and the median latency of a put. A failed put counts with the latency of its deadline.
+/// Makes puts and lease renewals at the members in round-robin order. Returns the number of
+/// failures, and the median latency of a put. A failed put counts with the latency of its deadline.
 async fn quiet_calls(channels: &[GrpcChannel], duration: Duration) -> (usize, f64) {
     let put = grpc::framed(&store::request(&["quiet", "v"]));
     let renewal = grpc::framed(&LeaseKeepAliveRequest { id: LEASE }.encode_to_vec());
@@ -235,7 +250,8 @@ impl OverloadWriter {
         is_answered
     }
 
-    /// Starts puts at a fixed rate, and retries each failed one once. Dropping the future cancels the puts in flight.
+    /// Starts puts at a fixed rate, and retries each failed one once. Dropping the future cancels
+    /// the puts in flight.
     async fn arrive(self: Rc<Self>, per_second: f64) {
         let began = Instant::now();
         let mut puts = JoinSet::new();

@@ -1,12 +1,13 @@
-//! Measures a Rust program with one `Client`, whose concurrent calls go through pipelines, and compares it with Valkey.
+//! Measures a Rust program with one `Client`, whose concurrent calls go through pipelines, and
+//! compares it with Valkey.
 
 use std::time::{Duration, Instant};
 
 use ::mokv::prng::Prng;
 use mokv_client::{Client, Options};
 
-use super::{BASELINE, BenchSession, MOKV, BenchPart};
-use crate::keys::{self, KEYS, CallWorkload};
+use super::{BASELINE, BenchPart, BenchSession, MOKV};
+use crate::keys::{self, CallWorkload, KEYS};
 use crate::report::cell;
 use crate::store::{self, BenchStore};
 use crate::valkey::ValkeyCluster;
@@ -19,11 +20,31 @@ const VALKEY: &str = "Valkey";
 const UNARY: &str = "mökv without pipelines";
 const ROWS: [PipelineRow; 6] = [
     PipelineRow { name: "client-get-1", workload: CallWorkload::Get, tasks: 1, is_far: false },
-    PipelineRow { name: "client-get-1000", workload: CallWorkload::Get, tasks: 1000, is_far: false },
+    PipelineRow {
+        name: "client-get-1000",
+        workload: CallWorkload::Get,
+        tasks: 1000,
+        is_far: false,
+    },
     PipelineRow { name: "client-put-1", workload: CallWorkload::Put, tasks: 1, is_far: false },
-    PipelineRow { name: "client-put-1000", workload: CallWorkload::Put, tasks: 1000, is_far: false },
-    PipelineRow { name: "client-far-put-1000", workload: CallWorkload::Put, tasks: 1000, is_far: true },
-    PipelineRow { name: "client-far-put4k-200", workload: CallWorkload::LargePut, tasks: 200, is_far: true },
+    PipelineRow {
+        name: "client-put-1000",
+        workload: CallWorkload::Put,
+        tasks: 1000,
+        is_far: false,
+    },
+    PipelineRow {
+        name: "client-far-put-1000",
+        workload: CallWorkload::Put,
+        tasks: 1000,
+        is_far: true,
+    },
+    PipelineRow {
+        name: "client-far-put4k-200",
+        workload: CallWorkload::LargePut,
+        tasks: 200,
+        is_far: true,
+    },
 ];
 
 #[derive(Clone, Copy)]
@@ -50,7 +71,8 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
             continue;
         }
 
-        let store = bench.start_filled(if variant == UNARY { MOKV } else { variant }, &[], false)?;
+        let store =
+            bench.start_filled(if variant == UNARY { MOKV } else { variant }, &[], false)?;
         for row in &rows {
             store.settle()?;
             let measuring = row.measure(&store, variant != UNARY, bench.duration);

@@ -1,4 +1,5 @@
-//! Draws the ratios of the benchmark `table` as an SVG bar chart. The chart has no background, and its colours are readable on both white and black.
+//! Draws the ratios of the benchmark `table` as an SVG bar chart. The chart has no background, and
+//! its colours are readable on both white and black.
 
 use std::path::Path;
 
@@ -19,7 +20,8 @@ const TOP: i32 = 40;
 const ROW: i32 = 32;
 const BAR: i32 = 11;
 
-/// Draws a panel for each of the two ratios in `rows`, with a bar for each store. The ratios are relative to the second store.
+/// Draws a panel for each of the two ratios in `rows`, with a bar for each store. The ratios are
+/// relative to the second store.
 pub(super) fn draw(path: &Path, stores: [&str; 2], rows: &[(String, [f64; 2])]) -> Result<()> {
     let bottom = TOP + ROW * rows.len() as i32;
     let size = ((LABELS + 2 * PANEL) as u32, (bottom + ROW) as u32);

@@ -1,6 +1,8 @@
-//! Measures the cost of prefix quotas: puts under a hundred quotas, and setting a new quota on ten million keys.
+//! Measures the cost of prefix quotas: puts under a hundred quotas, and setting a new quota on ten
+//! million keys.
 //!
-//! Only mökv gets the quotas, so another build as the baseline shows the cost of a put without them.
+//! Only mökv gets the quotas, so another build as the baseline shows the cost of a put without
+//! them.
 
 use std::time::{Duration, Instant};
 
@@ -8,15 +10,16 @@ use mokv::proto::etcdserverpb::StatusResponse;
 use mokv::proto::mokv::v1::{SetQuotaRequest, SetQuotaResponse};
 use prost::Message;
 
-use super::{BenchSession, MOKV, BenchPart};
-use crate::http2::{GrpcConnection, BenchEndpoint};
-use crate::keys::{self, KEYS, PAYLOAD_BYTES, PUT, CallWorkload};
+use super::{BenchPart, BenchSession, MOKV};
+use crate::http2::{BenchEndpoint, GrpcConnection};
+use crate::keys::{self, CallWorkload, KEYS, PAYLOAD_BYTES, PUT};
 use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::{cell, number};
 use crate::store::BenchStore;
 use crate::{Result, store};
 
-pub(super) const PART: BenchPart = BenchPart { name: "quotas", rows: || vec![PUTS.into(), NEW.into()], run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "quotas", rows: || vec![PUTS.into(), NEW.into()], run };
 
 const PUTS: &str = "quotas-put";
 const NEW: &str = "quotas-new";
@@ -26,7 +29,8 @@ const QUOTAS: usize = 100;
 const PREFIX_DIGITS: usize = 13;
 /// A quota that is larger than the data of any row.
 const AMPLE_BYTES: u64 = 1 << 40;
-/// The time for which puts continue after the quota is set, because the other members may still be counting its keys.
+/// The time for which puts continue after the quota is set, because the other members may still be
+/// counting its keys.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
@@ -76,8 +80,8 @@ fn new_quota(bench: &mut BenchSession<'_>) -> Result<()> {
         bench.report.record(NEW, MOKV, &figures);
     }
 
-    let cells =
-        ["answer_ms", "longest_put_ms"].map(|figure| number(bench.report.median(NEW, MOKV, figure)));
+    let cells = ["answer_ms", "longest_put_ms"]
+        .map(|figure| number(bench.report.median(NEW, MOKV, figure)));
     let line = [vec![number(count as f64)], cells.into()].concat();
     let header = "keys | answered after, ms | longest put meanwhile, ms";
     bench.report.table("A new quota, without an election:", header, &[line]);
@@ -112,7 +116,8 @@ async fn set_beside_puts(
             latencies.push(began.elapsed());
         }
     };
-    let answered: Result<Duration> = tokio::select! { result = set => result, result = put => result };
+    let answered: Result<Duration> =
+        tokio::select! { result = set => result, result = put => result };
 
     let answer_ms = answered?.as_secs_f64() * 1e3;
     Ok([("answer_ms", answer_ms), ("longest_put_ms", quantile_ms(&mut latencies, 1.0))])

@@ -1,8 +1,9 @@
-//! Measures puts at the moderate fixed rates that most clusters see, and compares them with the lower bound that `floor` measures.
+//! Measures puts at the moderate fixed rates that most clusters see, and compares them with the
+//! lower bound that `floor` measures.
 
-use super::{BenchSession, FLOOR, BenchPart};
+use super::{BenchPart, BenchSession, FLOOR};
 use crate::Result;
-use crate::keys::{self, KEYS, CallWorkload};
+use crate::keys::{self, CallWorkload, KEYS};
 use crate::load::LoadShape;
 use crate::report::{cell, number};
 use crate::store::BenchStore;

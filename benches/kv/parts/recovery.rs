@@ -1,6 +1,7 @@
 //! Measures restarts, backups and catch-ups with large data, and the latency of puts during them.
 //!
-//! The measurements begin directly after the store is filled. The run needs nine times the size of the data on disk.
+//! The measurements begin directly after the store is filled. The run needs nine times the size of
+//! the data on disk.
 //!
 //! | row | measures |
 //! |---|---|
@@ -17,9 +18,9 @@ use mokv_test_support::ports::free_ports;
 use prost::Message;
 
 use super::large::LargeDataset;
-use super::{BenchSession, ETCD, MOKV, BenchPart};
+use super::{BenchPart, BenchSession, ETCD, MOKV};
 use crate::report::{cell, number};
-use crate::store::{self, POLL_INTERVAL, BenchServer, BenchStore};
+use crate::store::{self, BenchServer, BenchStore, POLL_INTERVAL};
 use crate::{Result, keys, link, load};
 
 pub(super) const PART: BenchPart =
@@ -52,7 +53,10 @@ fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
     }
     if has_small {
         let data = LargeDataset::small(bench, PART.name);
-        bench.round_order(&bench.measured()).into_iter().try_for_each(|store_name| recover(bench, &data, store_name))?;
+        bench
+            .round_order(&bench.measured())
+            .into_iter()
+            .try_for_each(|store_name| recover(bench, &data, store_name))?;
         show(bench, &data);
     }
     Ok(())
@@ -78,7 +82,8 @@ fn recover(bench: &mut BenchSession<'_>, data: &LargeDataset, name: &'static str
     data.recover(bench, store)
 }
 
-/// Returns the seconds that `mokv snapshot save` takes. The file is kept, because removing it would stall the disk.
+/// Returns the seconds that `mokv snapshot save` takes. The file is kept, because removing it would
+/// stall the disk.
 async fn back_up(bench: &BenchSession<'_>, store: &BenchStore) -> Result<f64> {
     let program = bench.program(if store.name == ETCD { MOKV } else { store.name });
     let mut command = tokio::process::Command::new(program);
@@ -128,7 +133,11 @@ fn tails(bench: &mut BenchSession<'_>, data: &LargeDataset) -> Result<()> {
 }
 
 /// Measures the catch-up of a learner, which a sole voter reaches over a round trip of 30 ms.
-fn catch_up_far(bench: &mut BenchSession<'_>, data: &LargeDataset, name: &'static str) -> Result<()> {
+fn catch_up_far(
+    bench: &mut BenchSession<'_>,
+    data: &LargeDataset,
+    name: &'static str,
+) -> Result<()> {
     let addrs = Vec::from_iter(free_ports(4).iter().map(|port| format!("127.0.0.1:{port}")));
     let (clients, peers) = addrs.split_at(2);
     let urls = [link::distant(peers[0].clone())?, link::distant(peers[1].clone())?]

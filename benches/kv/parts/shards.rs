@@ -1,10 +1,17 @@
-//! Measures which share of the leader's CPU time its first executor uses when there are eight executors.
+//! Measures which share of the leader's CPU time its first executor uses when there are eight
+//! executors.
 //!
-//! The first executor orders and applies all writes, so its CPU time per operation bounds the throughput on many cores. Per-thread CPU clocks show that time even on a machine with few cores.
+//! The first executor orders and applies all writes, so its CPU time per operation bounds the
+//! throughput on many cores. Per-thread CPU clocks show that time even on a machine with few cores.
 //!
-//! Writes also cause deferred work: trimming the history, and snapshots. A short measurement would miss most of that work, and would be valid only for a burst. So the history is kept small, and a round of writes lasts from one snapshot of the leader to the next. etcd compacts nothing here, and has rounds of the usual length.
+//! Writes also cause deferred work: trimming the history, and snapshots. A short measurement would
+//! miss most of that work, and would be valid only for a burst. So the history is kept small, and a
+//! round of writes lasts from one snapshot of the leader to the next. etcd compacts nothing here,
+//! and has rounds of the usual length.
 //!
-//! All calls go to the leader, which distributes the connections over its executors. The clusters of all compared variants run at once, and are measured alternately within each row. `secure-shards` adds TLS and a user, and omits etcd.
+//! All calls go to the leader, which distributes the connections over its executors. The clusters
+//! of all compared variants run at once, and are measured alternately within each row.
+//! `secure-shards` adds TLS and a user, and omits etcd.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -17,8 +24,8 @@ use mokv::proto::mokv::v1::pipeline_call::Request;
 use mokv::proto::mokv::v1::pipeline_result::Response;
 use mokv::proto::mokv::v1::{PipelineCall, PipelineRequest, PipelineResponse};
 
-use super::{BASELINE, BenchSession, ETCD, MOKV, BenchPart};
-use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
+use super::{BASELINE, BenchPart, BenchSession, ETCD, MOKV};
+use crate::http2::{BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::CallWorkload::{
     self, Get, LargePut, List, ObjectList, ObjectReplace, Page, Put, Replace, StaleGet,
 };
@@ -41,7 +48,8 @@ pub(super) const SECURE: BenchPart = BenchPart {
     run: |bench, names| run(bench, names, true),
 };
 
-/// Reads come first, so that all variants have the same history for them. Large puts come last, because they enlarge the snapshots.
+/// Reads come first, so that all variants have the same history for them. Large puts come last,
+/// because they enlarge the snapshots.
 const ROWS: [ShardRow; 13] = [
     ShardRow::new("get", "get", ShardTraffic::Unary(Get, 80)),
     ShardRow::new("pipelined-get", "pipelined get", ShardTraffic::Pipelined(Get)),
@@ -136,7 +144,8 @@ fn run(bench: &mut BenchSession<'_>, names: &[String], is_secure: bool) -> Resul
     for row in ROWS.into_iter().filter(|row| names.contains(&row.name(is_secure))) {
         let name = row.name(is_secure);
         if row.traffic.writes() {
-            // Run one unrecorded round. It fills the history, and makes the first recorded round begin just after a snapshot.
+            // Run one unrecorded round. It fills the history, and makes the first recorded round
+            // begin just after a snapshot.
             for variant in variants.iter_mut().filter(|variant| variant.store.name != ETCD) {
                 variant.measure(row.traffic, duration)?;
             }
@@ -200,7 +209,9 @@ impl ShardTraffic {
     /// Returns whether its operations are writes.
     fn writes(self) -> bool {
         match self {
-            ShardTraffic::Unary(workload, _) | ShardTraffic::Pipelined(workload) => workload.writes(),
+            ShardTraffic::Unary(workload, _) | ShardTraffic::Pipelined(workload) => {
+                workload.writes()
+            }
             ShardTraffic::Lists(_) | ShardTraffic::ListsBesidePuts | ShardTraffic::Events => false,
             ShardTraffic::WatchedTxns | ShardTraffic::LargePuts => true,
         }
@@ -241,7 +252,10 @@ impl ClusterVariant {
         let store = &mut self.store;
         store.leader = store.wait_for_leader()?;
         let leader = MeasuredLeader {
-            endpoint: BenchEndpoint { token: self.token.clone(), ..store.endpoints()?.swap_remove(0) },
+            endpoint: BenchEndpoint {
+                token: self.token.clone(),
+                ..store.endpoints()?.swap_remove(0)
+            },
             process: store.leader_process()?,
             first_executor: if store.name == ETCD { None } else { Some(store.leader_executor(0)?) },
             duration,
@@ -252,7 +266,8 @@ impl ClusterVariant {
             load::block_on(duration, leader.measure(traffic))?
         };
 
-        // Wait for remaining work, such as a snapshot, which would disturb the next variant's measurement.
+        // Wait for remaining work, such as a snapshot, which would disturb the next variant's
+        // measurement.
         store.settle()?;
         if store.wait_for_leader()? != store.leader {
             return Err(format!("the leader of {} changed during a measurement", self.name).into());
@@ -283,8 +298,11 @@ impl MeasuredLeader {
             ShardTraffic::Events => self.events().await?,
             ShardTraffic::WatchedTxns => self.watched_txns().await?,
             ShardTraffic::LargePuts => {
-                self.unary(LoadShape { keys: LARGE_KEYS, ..LoadShape::new(LargePut, CONNECTIONS, 30) })
-                    .await?
+                self.unary(LoadShape {
+                    keys: LARGE_KEYS,
+                    ..LoadShape::new(LargePut, CONNECTIONS, 30)
+                })
+                .await?
             }
         };
 
@@ -298,7 +316,11 @@ impl MeasuredLeader {
     }
 
     /// Repeats the traffic until the leader has saved another snapshot.
-    async fn measure_until_snapshot(&self, traffic: ShardTraffic, store: &BenchStore) -> Result<LeaderSample> {
+    async fn measure_until_snapshot(
+        &self,
+        traffic: ShardTraffic,
+        store: &BenchStore,
+    ) -> Result<LeaderSample> {
         let leader = store.leader_index()?;
         let before = store.newest_snapshots()?.swap_remove(leader);
 
@@ -387,7 +409,8 @@ impl MeasuredLeader {
         }
     }
 
-    /// Measures the elapsed time and the CPU time of `work`, which returns the number of its operations.
+    /// Measures the elapsed time and the CPU time of `work`, which returns the number of its
+    /// operations.
     async fn time(&self, work: impl Future<Output = Result<usize>>) -> Result<LeaderSample> {
         let first_executor_before = self.first_executor_cpu()?;
         let leader_before = store::cpu_of(self.process)?;
@@ -410,7 +433,11 @@ impl MeasuredLeader {
 }
 
 /// Sends gets or puts until `end`, one message at a time. Returns the number of calls.
-async fn fill_pipeline(mut stream: GrpcStream, workload: CallWorkload, end: Instant) -> Result<usize> {
+async fn fill_pipeline(
+    mut stream: GrpcStream,
+    workload: CallWorkload,
+    end: Instant,
+) -> Result<usize> {
     let mut prng = load::fresh_prng();
     let mut call = |id| {
         let key = prng.below(KEYS as u64) as usize;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use mokv_test_support::ports::free_ports;
 use prost::Message;
 
-use super::{BenchSession, ETCD, BenchPart};
-use crate::disk::{SlowDisk, FlushTiming};
-use crate::http2::{GrpcConnection, BenchEndpoint};
+use super::{BenchPart, BenchSession, ETCD};
+use crate::disk::{FlushTiming, SlowDisk};
+use crate::http2::{BenchEndpoint, GrpcConnection};
 use crate::keys;
 use crate::report::{cell, number};
 use crate::store::{self, BenchServer};
@@ -52,7 +52,8 @@ fn slow_disk(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
 
 fn lone_puts(bench: &BenchSession<'_>, name: &str, data: &Path) -> Result<Vec<Duration>> {
     let (server, addr) = start(bench, name, &["--shards=1"], data)?;
-    // Only the second half of the puts counts, because both stores prepare log files just after their start.
+    // Only the second half of the puts counts, because both stores prepare log files just after
+    // their start.
     let mut times = load::block_on(LIMIT, async {
         let mut connection = GrpcConnection::open(&BenchEndpoint::plain(&addr), keys::PUT).await?;
         let mut times = Vec::new();
@@ -67,7 +68,8 @@ fn lone_puts(bench: &BenchSession<'_>, name: &str, data: &Path) -> Result<Vec<Du
     Ok(times.split_off(LONE_PUTS))
 }
 
-/// Starts a single-member cluster in an empty directory, and returns the server and its address. `flags` apply only to mökv.
+/// Starts a single-member cluster in an empty directory, and returns the server and its address.
+/// `flags` apply only to mökv.
 pub(super) fn start(
     bench: &BenchSession<'_>,
     name: &str,

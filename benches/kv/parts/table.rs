@@ -1,17 +1,21 @@
 //! Measures throughput, latency and CPU time in closed loops, with connections to all members.
 //!
-//! Each round starts new servers. The rows with large values choose among 10,000 keys: `put4k-3x64` puts 4 KiB, and `put-mixed-3x64` puts log-uniform sizes from 300 bytes to 20 KiB. Each of these rows puts 400 MB regardless of `--seconds`, and counts CPU time until the servers are idle again.
+//! Each round starts new servers. The rows with large values choose among 10,000 keys: `put4k-3x64`
+//! puts 4 KiB, and `put-mixed-3x64` puts log-uniform sizes from 300 bytes to 20 KiB. Each of these
+//! rows puts 400 MB regardless of `--seconds`, and counts CPU time until the servers are idle
+//! again.
 //!
-//! `txn-24x40` is the transaction with which Kubernetes changes an object. The rows that begin with `api-` call
-//! mökv's own API, and are compared with etcd's put and get.
+//! `txn-24x40` is the transaction with which Kubernetes changes an object. The rows that begin with
+//! `api-` call mökv's own API, and are compared with etcd's put and get.
 
-use super::{BenchSession, ETCD, MOKV, BenchPart, STORES, plot};
+use super::{BenchPart, BenchSession, ETCD, MOKV, STORES, plot};
 use crate::Result;
 use crate::keys::CallWorkload::{self, ApiGet, ApiSet, Get, LargePut, MixedPut, Page, Put, Update};
 use crate::load::LoadShape;
 use crate::report::{cell, number};
 
-pub(super) const PART: BenchPart = BenchPart { name: "table", rows: || ROWS.map(ThroughputRow::name).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "table", rows: || ROWS.map(ThroughputRow::name).into(), run };
 
 const ROWS: [ThroughputRow; 16] = [
     ThroughputRow::new(Put, 24, 40),
@@ -32,7 +36,8 @@ const ROWS: [ThroughputRow; 16] = [
     ThroughputRow::new(ApiGet, 24, 40),
 ];
 
-/// The total size of the values that a row with large values puts. A new mökv member takes four or five snapshots meanwhile.
+/// The total size of the values that a row with large values puts. A new mökv member takes four or
+/// five snapshots meanwhile.
 const LARGE_VOLUME_BYTES: usize = 400_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,7 +52,10 @@ impl ThroughputRow {
     }
 
     const fn large(workload: CallWorkload) -> ThroughputRow {
-        ThroughputRow { load: LoadShape { keys: 10_000, ..LoadShape::new(workload, 3, 64) }, tls: false }
+        ThroughputRow {
+            load: LoadShape { keys: 10_000, ..LoadShape::new(workload, 3, 64) },
+            tls: false,
+        }
     }
 
     /// Returns the name that selects the row, and its title.
@@ -71,7 +79,8 @@ impl ThroughputRow {
         self.names().0
     }
 
-    /// Returns the row that `store` runs in place of this one. etcd lacks mökv's own API, so it runs its put or get instead.
+    /// Returns the row that `store` runs in place of this one. etcd lacks mökv's own API, so it
+    /// runs its put or get instead.
     fn on(mut self, store: &str) -> ThroughputRow {
         match self.load.workload {
             ApiSet if store == ETCD => self.load.workload = Put,
@@ -83,11 +92,14 @@ impl ThroughputRow {
 }
 
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
-    let selected: Vec<_> = ROWS.into_iter().filter(|candidate| names.contains(&candidate.name())).collect();
+    let selected: Vec<_> =
+        ROWS.into_iter().filter(|candidate| names.contains(&candidate.name())).collect();
     for tls in [false, true] {
         for store in bench.round_order(&bench.measured()) {
             let mut rows: Vec<_> = ROWS.into();
-            rows.retain(|row| row.tls == tls && selected.iter().any(|chosen| chosen.on(store) == *row));
+            rows.retain(|row| {
+                row.tls == tls && selected.iter().any(|chosen| chosen.on(store) == *row)
+            });
             rows.sort_by_key(|row| row.load.workload);
             let (large, small): (Vec<_>, Vec<_>) =
                 rows.into_iter().partition(|row| matches!(row.load.workload, LargePut | MixedPut));
@@ -101,7 +113,12 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures one round of `rows` on new servers.
-fn measure(bench: &mut BenchSession<'_>, name: &'static str, tls: bool, rows: &[ThroughputRow]) -> Result<()> {
+fn measure(
+    bench: &mut BenchSession<'_>,
+    name: &'static str,
+    tls: bool,
+    rows: &[ThroughputRow],
+) -> Result<()> {
     let store = bench.start_filled(name, &[], tls)?;
     for row in rows {
         let measured = row.load.measure(&store, &store.endpoints()?, bench.duration);
@@ -111,8 +128,14 @@ fn measure(bench: &mut BenchSession<'_>, name: &'static str, tls: bool, rows: &[
     Ok(())
 }
 
-/// Measures one round of a row with large values, on new servers and for a fixed volume of puts. Much of the cost comes from snapshots, which occur at fixed volumes. A round of fixed duration would include one snapshot or none, or one caused by an earlier row.
-fn measure_large(bench: &mut BenchSession<'_>, name: &'static str, row: ThroughputRow) -> Result<()> {
+/// Measures one round of a row with large values, on new servers and for a fixed volume of puts.
+/// Much of the cost comes from snapshots, which occur at fixed volumes. A round of fixed duration
+/// would include one snapshot or none, or one caused by an earlier row.
+fn measure_large(
+    bench: &mut BenchSession<'_>,
+    name: &'static str,
+    row: ThroughputRow,
+) -> Result<()> {
     let store = bench.start_filled(name, &[], row.tls)?;
     let measured = row.load.measure_volume(&store, LARGE_VOLUME_BYTES);
     let measurement = measured.map_err(|error| format!("{} on {name}: {error}", row.name()))?;

@@ -1,10 +1,16 @@
-//! Measures workloads other than plain puts and gets, such as leases, watches and locks, with etcd's Go client.
+//! Measures workloads other than plain puts and gets, such as leases, watches and locks, with
+//! etcd's Go client.
 //!
-//! The Go program in `benches/workloads` generates the load, and its `main.go` describes how it synchronizes with this module. Each row has new servers, so it can be repeated alone. Both stores start with etcd's flags.
+//! The Go program in `benches/workloads` generates the load, and its `main.go` describes how it
+//! synchronizes with this module. Each row has new servers, so it can be repeated alone. Both
+//! stores start with etcd's flags.
 //!
 //! Some rows have a low rate, so the CPU time that the servers use while idle is subtracted.
 //!
-//! The rows with a fixed rate of lease renewals measure a steady state: 12 s, after a warm-up of 6 s at the same rate. At 100 renewals per second, idle work is over a third of the CPU time, so a shorter run would mostly measure the error of that subtraction. Even so, single rounds vary by a quarter, because a server mostly wakes and sleeps, and the cost of that depends on the machine.
+//! The rows with a fixed rate of lease renewals measure a steady state: 12 s, after a warm-up of 6
+//! s at the same rate. At 100 renewals per second, idle work is over a third of the CPU time, so a
+//! shorter run would mostly measure the error of that subtraction. Even so, single rounds vary by a
+//! quarter, because a server mostly wakes and sleeps, and the cost of that depends on the machine.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -15,7 +21,7 @@ use std::time::{Duration, Instant};
 use mokv_test_support::environment::root;
 use mokv_test_support::ports::free_ports;
 
-use super::{BenchSession, ETCD, BenchPart};
+use super::{BenchPart, BenchSession, ETCD};
 use crate::Result;
 use crate::load::micros_each;
 use crate::report::{cell, number};
@@ -61,11 +67,14 @@ const ROWS: [WorkloadRow; 33] = [
     WorkloadRow::new("metrics", "`/metrics` beside 3,000 connections", "scrape"),
 ];
 
-/// The duration of one sample of the idle servers' CPU time. It spans whole heartbeat intervals of both stores.
+/// The duration of one sample of the idle servers' CPU time. It spans whole heartbeat intervals of
+/// both stores.
 const IDLE_SAMPLE: Duration = Duration::from_millis(200);
-/// The duration of an idle sample for a row with a fixed rate, where idle work is up to half of the CPU time. The minimum of short samples would miss the servers' periodic work.
+/// The duration of an idle sample for a row with a fixed rate, where idle work is up to half of the
+/// CPU time. The minimum of short samples would miss the servers' periodic work.
 const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(2);
-/// The number of idle samples. Only the lowest counts, because the others may include work left over from the preparation.
+/// The number of idle samples. Only the lowest counts, because the others may include work left
+/// over from the preparation.
 const IDLE_SAMPLES: usize = 3;
 
 #[derive(Clone, Copy)]
@@ -96,7 +105,13 @@ struct GoDriver {
 
 impl WorkloadRow {
     const fn new(suffix: &'static str, title: &'static str, unit: &'static str) -> WorkloadRow {
-        WorkloadRow { suffix, title, unit, security: WorkloadSecurity::None, idle_sample: IDLE_SAMPLE }
+        WorkloadRow {
+            suffix,
+            title,
+            unit,
+            security: WorkloadSecurity::None,
+            idle_sample: IDLE_SAMPLE,
+        }
     }
 
     const fn at_rate(self) -> WorkloadRow {
@@ -143,7 +158,8 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     }
 
     let line = |row: &WorkloadRow| {
-        let [cpu, written] = ["cpu_us", "written_bytes"].map(|figure| bench.medians(&row.name(), figure));
+        let [cpu, written] =
+            ["cpu_us", "written_bytes"].map(|figure| bench.medians(&row.name(), figure));
         vec![
             row.title.to_owned(),
             row.unit.to_owned(),
@@ -194,7 +210,8 @@ impl GoDriver {
         }
     }
 
-    /// Starts three empty members. Returns them with the flags that pass their URLs to the Go program.
+    /// Starts three empty members. Returns them with the flags that pass their URLs to the Go
+    /// program.
     fn start(
         &self,
         row: WorkloadRow,
@@ -228,8 +245,9 @@ impl GoDriver {
 
         let store = BenchStore::with_etcd_flags(name, servers, clients, data)?;
         let leader = store.leader_index()?;
-        let members =
-            Vec::from_iter(store.endpoints()?.iter().map(|endpoint| format!("http://{}", endpoint.addr)));
+        let members = Vec::from_iter(
+            store.endpoints()?.iter().map(|endpoint| format!("http://{}", endpoint.addr)),
+        );
         let flags = [
             format!("-members={}", members.join(",")),
             format!("-secure=https://{}", secure[leader]),
@@ -239,7 +257,8 @@ impl GoDriver {
     }
 }
 
-/// Measures the servers from the start of the Go program's workload until they have finished the background work that it caused.
+/// Measures the servers from the start of the Go program's workload until they have finished the
+/// background work that it caused.
 fn measure_job(
     driver: &mut Child,
     store: &BenchStore,

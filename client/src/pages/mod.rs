@@ -9,16 +9,16 @@ use futures_util::{Stream, TryStreamExt, stream};
 use prost::Message;
 use tokio::time::Instant;
 
+use crate::attempts::FirstAttempt;
 use crate::client::Client;
-use crate::failure::{Error, CallKind};
+use crate::failure::{CallKind, Error};
 use crate::keys::Keys;
 use crate::options::MAX_TIMEOUT;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
-use crate::request::{MAX_RESPONSE_BYTES, CallAttempt, etcd_kv_client};
-use crate::attempts::FirstAttempt;
-use plan::{MAX_PAGE_BYTES, MIN_PAGE_KEYS, PageSummary, PagePlan, SAFE_PAGE_KEYS};
+use crate::request::{CallAttempt, MAX_RESPONSE_BYTES, etcd_kv_client};
+use plan::{MAX_PAGE_BYTES, MIN_PAGE_KEYS, PagePlan, PageSummary, SAFE_PAGE_KEYS};
 
 /// A paginated read of a range, in key order. All pages are read at the same revision.
 #[derive(Debug)]
@@ -26,7 +26,9 @@ pub struct Pages {
     client: Client,
     request: RangeRequest,
     plan: PagePlan,
-    /// The member that sent the last page. The next request goes to the same member, because TCP shrinks the congestion window of an idle connection, so alternating between members would be slower.
+    /// The member that sent the last page. The next request goes to the same member, because TCP
+    /// shrinks the congestion window of an idle connection, so alternating between members would be
+    /// slower.
     member: Option<String>,
     /// The number of keys that may still be returned.
     remaining_keys: usize,
@@ -44,13 +46,22 @@ struct FetchedPage {
 }
 
 impl Client {
-    /// Reads a range of any size, a page at a time. The request's limit applies to all pages together.
-    /// The size of the pages adapts to the link. Does no I/O.
+    /// Reads a range of any size, a page at a time. The request's limit applies to all pages
+    /// together. The size of the pages adapts to the link. Does no I/O.
     #[must_use]
     pub fn pages(&self, request: RangeRequest) -> Pages {
-        let remaining_keys = request.limit.try_into().ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let remaining_keys =
+            request.limit.try_into().ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let plan = PagePlan::new(&request.key, &request.range_end, self.pool.options().timeout);
-        Pages { client: self.clone(), request, plan, member: None, remaining_keys, total: 0, cluster_id: 0 }
+        Pages {
+            client: self.clone(),
+            request,
+            plan,
+            member: None,
+            remaining_keys,
+            total: 0,
+            cluster_id: 0,
+        }
     }
 
     /// Reads all keys that begin with `prefix` linearizably, sorted by key and at one revision.
@@ -65,10 +76,13 @@ impl Client {
 impl Pages {
     /// Returns the next keys, or `None` after the last. A failed or cancelled call can be repeated.
     ///
-    /// While the response keeps arriving, a page may take one [`Options::timeout`](crate::Options::timeout) for every two keys that it requests.
+    /// While the response keeps arriving, a page may take one
+    /// [`Options::timeout`](crate::Options::timeout) for every two keys that it requests.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the request is not sorted by ascending key, or its revision [was compacted](Error::is_compacted). A stale read also gets this error from a member that has not reached the revision of the first page.
+    /// [`Error::Invalid`] when the request is not sorted by ascending key, or its revision [was
+    /// compacted](Error::is_compacted). A stale read also gets this error from a member that has
+    /// not reached the revision of the first page.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
         while self.remaining_keys > 0 {
             let pairs = self.read_page().await?;
@@ -79,7 +93,8 @@ impl Pages {
         Ok(None)
     }
 
-    /// Fetches the next page, and returns the keys that no earlier page had. The result can be empty before the end of the range, if the requested sub-range has no keys.
+    /// Fetches the next page, and returns the keys that no earlier page had. The result can be
+    /// empty before the end of the range, if the requested sub-range has no keys.
     async fn read_page(&mut self) -> Result<Vec<KeyValue>, Error> {
         let request = &self.request;
         if request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend {
@@ -120,11 +135,14 @@ impl Pages {
         }
         pairs.truncate(self.remaining_keys);
         self.remaining_keys = if has_more { self.remaining_keys - pairs.len() } else { 0 };
-        self.plan.limit = self.plan.limit.min(self.remaining_keys.saturating_add(1).max(MIN_PAGE_KEYS));
+        self.plan.limit =
+            self.plan.limit.min(self.remaining_keys.saturating_add(1).max(MIN_PAGE_KEYS));
         Ok(pairs)
     }
 
-    /// Fetches the planned page. The full-size request is sent only once, and all retries ask for the smallest page. If the page failed because it was too large, each retry at that size would make a server read all of it again.
+    /// Fetches the planned page. The full-size request is sent only once, and all retries ask for
+    /// the smallest page. If the page failed because it was too large, each retry at that size
+    /// would make a server read all of it again.
     async fn fetch(&mut self) -> Result<FetchedPage, Error> {
         let timeout = self.client.pool.options().timeout;
         let began = Instant::now();
@@ -133,7 +151,9 @@ impl Pages {
         let mut first = FirstAttempt { addr, failure: None };
 
         if self.plan.limit > MIN_PAGE_KEYS {
-            // The values may be much larger than those of the last page. Abandoning a response that is still arriving would waste its bytes, so the deadline is the sum of the timeouts of the smallest pages that would replace this one.
+            // The values may be much larger than those of the last page. Abandoning a response that
+            // is still arriving would waste its bytes, so the deadline is the sum of the timeouts
+            // of the smallest pages that would replace this one.
             let pages = (self.plan.limit / MIN_PAGE_KEYS) as u32;
             let deadline = began + (timeout * pages).min(MAX_TIMEOUT);
             let always_fits = self.plan.limit <= SAFE_PAGE_KEYS;
@@ -146,7 +166,8 @@ impl Pages {
             self.plan.shrink_after_failure();
         }
 
-        // The retries are charged at most one idle timeout for the failed attempt, because it may have been receiving data for much longer.
+        // The retries are charged at most one idle timeout for the failed attempt, because it may
+        // have been receiving data for much longer.
         let spent = began.elapsed().min(self.client.idle_timeout(CallKind::Read));
         let deadline = Instant::now() + (timeout - spent);
         let send = |member| self.send(member, MAX_RESPONSE_BYTES);
@@ -154,7 +175,11 @@ impl Pages {
     }
 
     /// Sends the planned request. Fails as soon as the response announces a size above `max_bytes`.
-    async fn send(&self, member: CallAttempt, max_bytes: usize) -> Result<FetchedPage, tonic::Status> {
+    async fn send(
+        &self,
+        member: CallAttempt,
+        max_bytes: usize,
+    ) -> Result<FetchedPage, tonic::Status> {
         let request = member.request(RangeRequest {
             key: Bytes::copy_from_slice(&self.plan.start),
             range_end: Bytes::copy_from_slice(self.plan.end()),
@@ -180,7 +205,8 @@ impl Pages {
         self.cluster_id
     }
 
-    /// Returns the number of keys in the range, regardless of the request's limit. Valid once [`Pages::next`] has succeeded.
+    /// Returns the number of keys in the range, regardless of the request's limit. Valid once
+    /// [`Pages::next`] has succeeded.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total

@@ -1,8 +1,16 @@
-//! Chooses the key range and the limit of each page, so that a paginated read costs the server little more than a single read of the whole range.
+//! Chooses the key range and the limit of each page, so that a paginated read costs the server
+//! little more than a single read of the whole range.
 //!
-//! To fill in the response's `count`, etcd visits every key up to the end of the requested range, regardless of the limit. If every page ran to the end of the whole range, the total cost would be quadratic in the number of pages. So on etcd, a page requests only a *window*: a sub-range that ends earlier.
+//! To fill in the response's `count`, etcd visits every key up to the end of the requested range,
+//! regardless of the limit. If every page ran to the end of the whole range, the total cost would
+//! be quadratic in the number of pages. So on etcd, a page requests only a *window*: a sub-range
+//! that ends earlier.
 //!
-//! The keys ahead are unknown, so the windows are guessed from the keys that were already read. Think of all keys as a binary trie. The first and the last key of a page lie in a smallest common subtree, and the next page requests only the rest of that subtree. Each subtree is the smallest one of at most one page, so a key is counted about once for each branch above it. A wrong guess costs one more request, but never skips a key.
+//! The keys ahead are unknown, so the windows are guessed from the keys that were already read.
+//! Think of all keys as a binary trie. The first and the last key of a page lie in a smallest
+//! common subtree, and the next page requests only the rest of that subtree. Each subtree is the
+//! smallest one of at most one page, so a key is counted about once for each branch above it. A
+//! wrong guess costs one more request, but never skips a key.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -10,13 +18,17 @@ use std::time::Duration;
 
 use crate::adaptive::AdaptiveLimit;
 
-/// The number of keys in the smallest page. It is two because the first key may repeat the last key of the previous page.
+/// The number of keys in the smallest page. It is two because the first key may repeat the last key
+/// of the previous page.
 pub(super) const MIN_PAGE_KEYS: usize = 2;
-/// The number of keys in the first page. It is small because the size of the values is not known yet.
+/// The number of keys in the first page. It is small because the size of the values is not known
+/// yet.
 const FIRST_PAGE_KEYS: usize = 4;
-/// A page of this many keys fits into one response even if all values have the maximum size. If the values of the first page are small, the second page has this many keys.
+/// A page of this many keys fits into one response even if all values have the maximum size. If the
+/// values of the first page are small, the second page has this many keys.
 pub(super) const SAFE_PAGE_KEYS: usize = 128;
-/// The size limit of a response with more than `SAFE_PAGE_KEYS` keys. The client aborts a larger response, and reads its keys in smaller pages.
+/// The size limit of a response with more than `SAFE_PAGE_KEYS` keys. The client aborts a larger
+/// response, and reads its keys in smaller pages.
 pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;
 /// The largest number of keys in a page. Pages double in size until they reach it.
 const MAX_PAGE_KEYS: usize = 8192;
@@ -24,9 +36,11 @@ const MAX_PAGE_KEYS: usize = 8192;
 const PAGE_BYTES: RangeInclusive<usize> = 32 << 10..=2 << 20;
 /// The longest key that mökv accepts, also as the start of a range.
 const MAX_KEY_BYTES: usize = 4 << 10;
-/// The number of keys that etcd can count for the cost of one extra request. A window that saves less is not worth that request.
+/// The number of keys that etcd can count for the cost of one extra request. A window that saves
+/// less is not worth that request.
 const COUNTED_PER_REQUEST: usize = 2048;
-/// The number of keys that a page may make etcd count, per key that it returns. Counting a key costs a tenth as much as reading it.
+/// The number of keys that a page may make etcd count, per key that it returns. Counting a key
+/// costs a tenth as much as reading it.
 const COUNTED_PER_KEY: usize = 4;
 
 /// The state of a paginated read, from which its next request follows.
@@ -38,13 +52,16 @@ pub(super) struct PagePlan {
     page_bytes: AdaptiveLimit,
     /// The end of the range, as in a request.
     range_end: Vec<u8>,
-    /// The end keys of the pending windows (sub-ranges), all between `start` and the end of the range. The next request ends at the smallest one.
+    /// The end keys of the pending windows (sub-ranges), all between `start` and the end of the
+    /// range. The next request ends at the smallest one.
     window_ends: BTreeSet<Vec<u8>>,
     /// The last key that was read.
     last: Option<Vec<u8>>,
     /// The number of keys in the range that were not read yet.
     unread: usize,
-    /// The number of upcoming keys that belong to a page which has failed, perhaps because it was too large. They are read in pages of at most `SAFE_PAGE_KEYS`, so that the server does not read them in vain again.
+    /// The number of upcoming keys that belong to a page which has failed, perhaps because it was
+    /// too large. They are read in pages of at most `SAFE_PAGE_KEYS`, so that the server does not
+    /// read them in vain again.
     cautious_keys: usize,
 }
 
@@ -87,14 +104,16 @@ impl PagePlan {
         self.last.as_deref() == Some(key)
     }
 
-    /// Shrinks the next request to the smallest page, after a request has failed. The cause may be that the values have become much larger.
+    /// Shrinks the next request to the smallest page, after a request has failed. The cause may be
+    /// that the values have become much larger.
     pub(super) fn shrink_after_failure(&mut self) {
         self.cautious_keys = self.cautious_keys.max(self.limit);
         self.limit = MIN_PAGE_KEYS;
         self.page_bytes.reset();
     }
 
-    /// Advances the plan past `page`, and chooses the next request. Returns false at the end of the range.
+    /// Advances the plan past `page`, and chooses the next request. Returns false at the end of the
+    /// range.
     pub(super) fn advance(&mut self, page: &PageSummary<'_>) -> bool {
         let is_repeated = page.bounds.is_some_and(|(first, _)| self.has_read(first));
         let new_keys = page.keys - usize::from(is_repeated);
@@ -109,7 +128,11 @@ impl PagePlan {
 
         match page.bounds {
             Some((first, last)) if page.has_more => {
-                // The next page normally starts at the last key plus `\0`. For a key of the maximum length, mökv rejects that start, so the next page starts at the last key and repeats it. If this page had only such a repeated key, repeating it again would loop forever, so the longer start is sent, and the caller gets the server's error.
+                // The next page normally starts at the last key plus `\0`. For a key of the maximum
+                // length, mökv rejects that start, so the next page starts at the last key and
+                // repeats it. If this page had only such a repeated key, repeating it again would
+                // loop forever, so the longer start is sent, and the caller gets the server's
+                // error.
                 let must_repeat = last.len() >= MAX_KEY_BYTES && new_keys > 0;
                 self.start = if must_repeat { last.to_vec() } else { [last, &[0]].concat() };
                 if page.is_count_costly && page.count > max_cheap_count {
@@ -120,14 +143,17 @@ impl PagePlan {
                 let Some(end) = self.window_ends.pop_first() else { return false };
                 self.start = end;
 
-                // This window had keys, so guess that the adjacent subtree has about as many, and make it the next window.
+                // This window had keys, so guess that the adjacent subtree has about as many, and
+                // make it the next window.
                 if new_keys > 0 {
                     self.add_window(sibling_end(&self.start));
                 }
             }
         }
 
-        // The keys of this page may lie in another subtree than those of the previous page. Add a window for the subtree that contains both, so that requests stay bounded after the current window ends.
+        // The keys of this page may lie in another subtree than those of the previous page. Add a
+        // window for the subtree that contains both, so that requests stay bounded after the
+        // current window ends.
         if let Some((_, last)) = page.bounds
             && let Some(previous) = self.last.replace(last.to_vec())
             && let Some(end) = subtree_end(last, common_bits(&previous, last))
@@ -136,14 +162,16 @@ impl PagePlan {
             self.add_window(Some(end));
         }
 
-        // So few keys remain that counting all of them is cheaper than the extra requests for windows.
+        // So few keys remain that counting all of them is cheaper than the extra requests for
+        // windows.
         if self.unread <= max_cheap_count {
             self.window_ends.clear();
         }
         true
     }
 
-    /// Sizes the next page by the mean size of this page's key-value pairs. With the maximum size instead, one large value would shrink the page to a few keys.
+    /// Sizes the next page by the mean size of this page's key-value pairs. With the maximum size
+    /// instead, one large value would shrink the page to a few keys.
     fn resize(&mut self, page: &PageSummary<'_>) {
         let Some(mean_bytes) = page.bytes.checked_div(page.keys) else { return };
         self.page_bytes.observe(self.page_bytes.get(), page.bytes, page.elapsed);
@@ -156,7 +184,8 @@ impl PagePlan {
 
     fn add_window(&mut self, end: Option<Vec<u8>>) {
         let is_unbounded = self.range_end == [0];
-        let is_within = |end: &Vec<u8>| *end > self.start && (is_unbounded || *end < self.range_end);
+        let is_within =
+            |end: &Vec<u8>| *end > self.start && (is_unbounded || *end < self.range_end);
         self.window_ends.extend(end.filter(is_within));
     }
 }
@@ -168,7 +197,8 @@ fn common_bits(one: &[u8], other: &[u8]) -> usize {
     8 * bytes + difference.map_or(0, |bits| bits.leading_zeros() as usize)
 }
 
-/// Returns the smallest key after all keys that share the first `bits` bits of `key`, or `None` if there is no such key.
+/// Returns the smallest key after all keys that share the first `bits` bits of `key`, or `None` if
+/// there is no such key.
 fn subtree_end(key: &[u8], bits: usize) -> Option<Vec<u8>> {
     let mut end = key[..bits.div_ceil(8)].to_vec();
     *end.last_mut()? |= (1 << (bits.next_multiple_of(8) - bits)) - 1;
@@ -177,7 +207,8 @@ fn subtree_end(key: &[u8], bits: usize) -> Option<Vec<u8>> {
     Some(end)
 }
 
-/// Returns the end of the largest subtree of the key trie that begins at `start`, which is the end of another subtree.
+/// Returns the end of the largest subtree of the key trie that begins at `start`, which is the end
+/// of another subtree.
 fn sibling_end(start: &[u8]) -> Option<Vec<u8>> {
     subtree_end(start, 8 * start.len() - start.last()?.trailing_zeros() as usize)
 }
@@ -186,12 +217,14 @@ fn sibling_end(start: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    /// The nanoseconds that etcd spends on a request, on counting a key, on reading one, and on a byte.
+    /// The nanoseconds that etcd spends on a request, on counting a key, on reading one, and on a
+    /// byte.
     const COSTS: [usize; 4] = [300_000, 150, 1900, 2];
     const KEYS: usize = 200_000;
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// Reads sorted keys in pages from a model of etcd. Returns the cost as a multiple of the cost of one unpaginated read.
+    /// Reads sorted keys in pages from a model of etcd. Returns the cost as a multiple of the cost
+    /// of one unpaginated read.
     fn relative_cost(keys: &[Vec<u8>], size_of: fn(usize) -> usize) -> f64 {
         let [per_request, per_count, per_key, per_byte] = COSTS;
         let mut plan = PagePlan::new(&[0], &[0], TIMEOUT);

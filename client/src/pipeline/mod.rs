@@ -1,4 +1,5 @@
-//! Batches concurrent calls onto shared gRPC streams of `mokv.v1.Pipeline`, which costs less CPU time than one stream per call.
+//! Batches concurrent calls onto shared gRPC streams of `mokv.v1.Pipeline`, which costs less CPU
+//! time than one stream per call.
 //!
 //! ```text
 //!   a call ── alone, large, or all pipelines are full ──> unary
@@ -7,9 +8,16 @@
 //!          not done                          not done after `is_last`, otherwise unknown
 //! ```
 //!
-//! A pipeline is one such stream, and belongs to one connection and one auth token. It accepts calls only after the server has sent its limits, so no call is lost on a server or proxy that lacks the service. Calls never wait for the stream's flow-control window: when all pipelines are full, the client opens another one.
+//! A pipeline is one such stream, and belongs to one connection and one auth token. It accepts
+//! calls only after the server has sent its limits, so no call is lost on a server or proxy that
+//! lacks the service. Calls never wait for the stream's flow-control window: when all pipelines are
+//! full, the client opens another one.
 //!
-//! A proxy treats a pipeline as one request: it limits the request's size, and routes all of it to one member. So a pipeline is *retired* when it becomes too large or too old, receives nothing, or has a transient failure. A retired pipeline accepts no new call and closes its request stream, but still delivers the outstanding results. For the same reason each retry is a unary call, which the proxy can route to another member.
+//! A proxy treats a pipeline as one request: it limits the request's size, and routes all of it to
+//! one member. So a pipeline is *retired* when it becomes too large or too old, receives nothing,
+//! or has a transient failure. A retired pipeline accepts no new call and closes its request
+//! stream, but still delivers the outstanding results. For the same reason each retry is a unary
+//! call, which the proxy can route to another member.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -32,25 +40,33 @@ use crate::proto::v1::pipeline_result::Response;
 use crate::proto::v1::{PipelineCall, PipelineLimits, PipelineRequest, PipelineResponse};
 use crate::request::{MAX_RESPONSE_BYTES, with_token};
 
-/// The size of the largest request that is sent through a pipeline. A larger one would gain little from batching.
+/// The size of the largest request that is sent through a pipeline. A larger one would gain little
+/// from batching.
 pub(crate) const MAX_CALL_BYTES: usize = 2 << 10;
 /// The bytes that a pipelined call adds to its request, for its id and timeout.
 const ENVELOPE_BYTES: usize = 12;
-/// The most bytes that a call needs beyond `ENVELOPE_BYTES`, if it has a long timeout and is alone in its gRPC message.
+/// The most bytes that a call needs beyond `ENVELOPE_BYTES`, if it has a long timeout and is alone
+/// in its gRPC message.
 const FRAMING_BYTES: usize = 8;
-/// The limit on the expected total size of a pipeline's outstanding results: half of the client's flow-control window for a stream.
+/// The limit on the expected total size of a pipeline's outstanding results: half of the client's
+/// flow-control window for a stream.
 const MAX_RESULTS_BYTES: usize = 1 << 20;
 /// The maximum number of pipelines: the first value per auth token, the second per connection.
 const MAX_PIPELINES: (usize, usize) = (8, 64);
-/// The total size of requests at which a pipeline stops accepting calls. By default, nginx resets a request stream at 1 MiB.
+/// The total size of requests at which a pipeline stops accepting calls. By default, nginx resets a
+/// request stream at 1 MiB.
 const RETIRE_BYTES: usize = 768 << 10;
-/// The total size of requests at which a pipeline opens its successor. That is before `RETIRE_BYTES`, so that the successor is ready in time, and no call falls back to unary.
+/// The total size of requests at which a pipeline opens its successor. That is before
+/// `RETIRE_BYTES`, so that the successor is ready in time, and no call falls back to unary.
 const SUCCESSOR_BYTES: usize = 512 << 10;
-/// The age at which a pipeline stops accepting calls, so that a proxy can route the next pipeline to another member.
+/// The age at which a pipeline stops accepting calls, so that a proxy can route the next pipeline
+/// to another member.
 const MAX_AGE: Duration = Duration::from_secs(10);
-/// The interval at which a pipeline checks for responses. After a whole interval without any, it is idle or its member hangs, so it stops accepting calls.
+/// The interval at which a pipeline checks for responses. After a whole interval without any, it is
+/// idle or its member hangs, so it stops accepting calls.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the client opens no new pipeline on a connection, after a pipeline has broken or the server has rejected the first one.
+/// How long the client opens no new pipeline on a connection, after a pipeline has broken or the
+/// server has rejected the first one.
 const FAILURE_PAUSE: Duration = Duration::from_mins(1);
 
 type PipelinedResult = Result<Response, Status>;
@@ -60,7 +76,8 @@ type PipelinedResult = Result<Response, Status>;
 pub(crate) struct PipelineSet {
     pub(crate) addr: String,
     channel: Channel,
-    /// The runtime that drives the connection. Pipeline tasks run on it, because the runtime of the caller that opens a pipeline may go idle while other callers still wait for results.
+    /// The runtime that drives the connection. Pipeline tasks run on it, because the runtime of the
+    /// caller that opens a pipeline may go idle while other callers still wait for results.
     runtime: Handle,
     /// The number of calls in flight that are eligible for a pipeline.
     in_flight_count: AtomicUsize,
@@ -96,7 +113,8 @@ struct PipelineStream {
     total_bytes: usize,
     /// Wakes the task that sends the queue.
     send_waker: Option<Waker>,
-    /// True if the sending task has yielded since its last message, so that more calls could join the queue.
+    /// True if the sending task has yielded since its last message, so that more calls could join
+    /// the queue.
     has_yielded: bool,
     /// True if no response has arrived since the last periodic check.
     is_silent: bool,
@@ -112,7 +130,8 @@ struct PipelineWaiter {
     bytes: usize,
 }
 
-/// Counts a call as in flight on its connection until it is dropped. A call uses a pipeline only if other calls are in flight.
+/// Counts a call as in flight on its connection until it is dropped. A call uses a pipeline only if
+/// other calls are in flight.
 pub(crate) struct InFlightCall {
     pub(crate) pipelines: Arc<PipelineSet>,
     is_alone: bool,
@@ -124,7 +143,8 @@ pub(crate) struct QueuedCall {
     result_receiver: oneshot::Receiver<PipelinedResult>,
 }
 
-/// The task that runs one pipeline. Dropping it removes the pipeline and fails its pending calls, which also happens if the runtime shuts down.
+/// The task that runs one pipeline. Dropping it removes the pipeline and fails its pending calls,
+/// which also happens if the runtime shuts down.
 struct PipelineTask {
     pipelines: Arc<PipelineSet>,
     number: u64,
@@ -137,7 +157,8 @@ impl InFlightCall {
         InFlightCall { is_alone: pipelines.in_flight_count.fetch_add(1, Relaxed) == 0, pipelines }
     }
 
-    /// Queues the call in the oldest pipeline that has capacity. Returns `None` if the call must be unary.
+    /// Queues the call in the oldest pipeline that has capacity. Returns `None` if the call must be
+    /// unary.
     pub(crate) fn enqueue(
         &self,
         token: Option<&AsciiMetadataValue>,
@@ -156,12 +177,15 @@ impl InFlightCall {
         let mut state = self.pipelines.lock();
         let result_bytes = state.result_bytes;
         let chosen = state.active(token).find_map(|(number, pipeline)| {
-            // The age is checked here, not by a timer. On an idle runtime a timer fires late, and a proxy may have closed the stream by then.
+            // The age is checked here, not by a timer. On an idle runtime a timer fires late, and a
+            // proxy may have closed the stream by then.
             pipeline.is_retired = pipeline.retires_at.is_some_and(|at| now >= at);
-            (!pipeline.is_retired && pipeline.has_capacity(bytes, result_bytes)).then_some((*number, pipeline))
+            (!pipeline.is_retired && pipeline.has_capacity(bytes, result_bytes))
+                .then_some((*number, pipeline))
         });
         let Some((number, pipeline)) = chosen else {
-            // This call goes unary. Open a pipeline for later calls, unless one is still waiting for the server's limits.
+            // This call goes unary. Open a pipeline for later calls, unless one is still waiting
+            // for the server's limits.
             if state.active(token).all(|(_, active)| active.limits.is_some()) {
                 self.pipelines.open(state, token);
             }
@@ -178,8 +202,13 @@ impl InFlightCall {
         Some(QueuedCall { number, result_receiver: receiver })
     }
 
-    /// Waits for the result of the call. At the deadline, returns `None` and stops new calls from using that pipeline, because its member may hang.
-    pub(crate) async fn wait_for_result(&self, queued_call: QueuedCall, deadline: Instant) -> Option<PipelinedResult> {
+    /// Waits for the result of the call. At the deadline, returns `None` and stops new calls from
+    /// using that pipeline, because its member may hang.
+    pub(crate) async fn wait_for_result(
+        &self,
+        queued_call: QueuedCall,
+        deadline: Instant,
+    ) -> Option<PipelinedResult> {
         let result = timeout_at(deadline, queued_call.result_receiver).await.ok();
         if result.is_none()
             && let Some(pipeline) = self.pipelines.lock().open.get_mut(&queued_call.number)
@@ -203,7 +232,8 @@ impl PipelineSet {
         mut state: MutexGuard<'_, PipelineSetState>,
         token: Option<&AsciiMetadataValue>,
     ) {
-        if state.active(token).filter(|(_, pipeline)| pipeline.is_below_successor_size()).count() >= MAX_PIPELINES.0
+        if state.active(token).filter(|(_, pipeline)| pipeline.is_below_successor_size()).count()
+            >= MAX_PIPELINES.0
             || state.open.len() >= MAX_PIPELINES.1
             || state.paused_until.is_some_and(|until| Instant::now() < until)
         {
@@ -213,13 +243,16 @@ impl PipelineSet {
         state.opened_count += 1;
         let number = state.opened_count;
         let retires_at = Some(Instant::now() + MAX_AGE);
-        state
-            .open
-            .insert(number, PipelineStream { token: token.cloned(), retires_at, ..PipelineStream::default() });
+        state.open.insert(
+            number,
+            PipelineStream { token: token.cloned(), retires_at, ..PipelineStream::default() },
+        );
 
-        // Unlock before spawning: a runtime that has shut down drops the task immediately, and its `Drop` takes this lock.
+        // Unlock before spawning: a runtime that has shut down drops the task immediately, and its
+        // `Drop` takes this lock.
         drop(state);
-        let outcome = PipelineInterruption::Unknown("the pipeline ended without a result".to_owned());
+        let outcome =
+            PipelineInterruption::Unknown("the pipeline ended without a result".to_owned());
         let task = PipelineTask { pipelines: Arc::clone(self), number, outcome };
         self.runtime.spawn(task.run(token.cloned()));
     }
@@ -235,7 +268,9 @@ impl PipelineSetState {
         &mut self,
         token: Option<&AsciiMetadataValue>,
     ) -> impl Iterator<Item = (&u64, &mut PipelineStream)> {
-        self.open.iter_mut().filter(move |(_, pipeline)| !pipeline.is_retired && pipeline.token.as_ref() == token)
+        self.open
+            .iter_mut()
+            .filter(move |(_, pipeline)| !pipeline.is_retired && pipeline.token.as_ref() == token)
     }
 }
 
@@ -246,7 +281,12 @@ impl PipelineStream {
     }
 
     /// Queues a call, and returns the task to wake.
-    fn push(&mut self, request: Request, deadline: Instant, caller: PipelineWaiter) -> Option<Waker> {
+    fn push(
+        &mut self,
+        request: Request,
+        deadline: Instant,
+        caller: PipelineWaiter,
+    ) -> Option<Waker> {
         self.bytes += caller.bytes;
         self.total_bytes += caller.bytes + FRAMING_BYTES;
         self.is_retired |= self.total_bytes >= RETIRE_BYTES;
@@ -254,7 +294,8 @@ impl PipelineStream {
         self.send_waker.take()
     }
 
-    /// Returns whether the pipeline can take another call of `bytes`. A server replenishes the flow-control window in steps, so only half of the window is certain to be available.
+    /// Returns whether the pipeline can take another call of `bytes`. A server replenishes the
+    /// flow-control window in steps, so only half of the window is certain to be available.
     fn has_capacity(&self, bytes: usize, result_bytes: usize) -> bool {
         let calls = self.queue.len() + self.sent.len();
         self.limits.is_some_and(|limits| {
@@ -264,14 +305,16 @@ impl PipelineStream {
         })
     }
 
-    /// Returns the next message of the request stream, with all queued calls that are neither cancelled nor expired.
+    /// Returns the next message of the request stream, with all queued calls that are neither
+    /// cancelled nor expired.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<PipelineRequest>> {
         if self.queue.is_empty() {
             self.send_waker = Some(cx.waker().clone());
             return if self.is_retired { Poll::Ready(None) } else { Poll::Pending };
         }
 
-        // Yield once before each message, so that other callers can add to the queue. tokio runs a woken task next, so otherwise each message would carry a single call.
+        // Yield once before each message, so that other callers can add to the queue. tokio runs a
+        // woken task next, so otherwise each message would carry a single call.
         self.has_yielded = !self.has_yielded;
         if self.has_yielded {
             cx.waker().wake_by_ref();
@@ -300,7 +343,10 @@ impl PipelineTask {
         let number = self.number;
         let requests = futures_util::stream::poll_fn(move |cx| {
             let mut state = pipelines.lock();
-            state.open.get_mut(&number).map_or(Poll::Ready(None), |pipeline| pipeline.poll_message(cx))
+            state
+                .open
+                .get_mut(&number)
+                .map_or(Poll::Ready(None), |pipeline| pipeline.poll_message(cx))
         });
         let request = with_token(requests, token);
 
@@ -328,7 +374,8 @@ impl PipelineTask {
                 // The server has sent `is_last`, so the calls without a result never began.
                 self.outcome = PipelineInterruption::NotBegun;
                 drop(self);
-                // Wait for the server's trailers. If the stream were dropped earlier, the server would count it as cancelled.
+                // Wait for the server's trailers. If the stream were dropped earlier, the server
+                // would count it as cancelled.
                 let _ = tokio::time::timeout(CHECK_INTERVAL, rest.message()).await;
             }
             Ok(None) => {}
@@ -343,7 +390,9 @@ impl PipelineTask {
         let PipelineSetState { open, result_bytes, is_supported, .. } = &mut *state;
         let Some(pipeline) = open.get_mut(&self.number) else { return };
 
-        // Ignore limits that arrive after the pipeline was retired. A proxy that buffers whole requests delivers them only once the request stream has ended, and pipelines cannot work through it.
+        // Ignore limits that arrive after the pipeline was retired. A proxy that buffers whole
+        // requests delivers them only once the request stream has ended, and pipelines cannot work
+        // through it.
         pipeline.limits = pipeline.limits.or(limits.filter(|_| !pipeline.is_retired));
         *is_supported |= pipeline.limits.is_some();
         pipeline.is_silent = false;
@@ -370,9 +419,11 @@ impl PipelineTask {
         }
     }
 
-    /// Checks the pipeline periodically. Retires it if no response has arrived for a whole interval, and closes the request stream of a retired pipeline.
+    /// Checks the pipeline periodically. Retires it if no response has arrived for a whole
+    /// interval, and closes the request stream of a retired pipeline.
     ///
-    /// Returns if the server has not ended the stream by the next check, and no caller is waiting any more.
+    /// Returns if the server has not ended the stream by the next check, and no caller is waiting
+    /// any more.
     async fn supervise(&self) {
         let mut has_ended_requests = false;
         let mut checks = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
@@ -381,7 +432,9 @@ impl PipelineTask {
             checks.tick().await;
             let mut state = self.pipelines.lock();
             let Some(pipeline) = state.open.get_mut(&self.number) else { return };
-            if has_ended_requests && pipeline.sent.iter().all(|(_, caller)| caller.result_sender.is_closed()) {
+            if has_ended_requests
+                && pipeline.sent.iter().all(|(_, caller)| caller.result_sender.is_closed())
+            {
                 return;
             }
 
@@ -401,8 +454,11 @@ impl Drop for PipelineTask {
         let Some(pipeline) = state.open.remove(&self.number) else { return };
 
         let pause = match pipeline.limits {
-            Some(_) if pipeline.is_retired || self.outcome == PipelineInterruption::NotBegun => None,
-            // The server never sent limits, but has accepted earlier pipelines. Probably the member was busy, or a proxy chose one that is shutting down, so pause only briefly.
+            Some(_) if pipeline.is_retired || self.outcome == PipelineInterruption::NotBegun => {
+                None
+            }
+            // The server never sent limits, but has accepted earlier pipelines. Probably the member
+            // was busy, or a proxy chose one that is shutting down, so pause only briefly.
             None if state.is_supported => Some(CHECK_INTERVAL),
             _ => Some(FAILURE_PAUSE),
         };

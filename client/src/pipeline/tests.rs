@@ -28,7 +28,8 @@ enum Fault {
 /// For each stream, the total size of its requests, and the fault to inject.
 type Streams = Arc<Mutex<Vec<(usize, Option<Fault>)>>>;
 
-/// Serves a pipeline stream. Each write returns the stream's number (from 1) as its revision, so tests can see which stream carried it.
+/// Serves a pipeline stream. Each write returns the stream's number (from 1) as its revision, so
+/// tests can see which stream carried it.
 fn run(
     streams: Streams,
     requests: Streaming<PipelineRequest>,
@@ -94,14 +95,19 @@ async fn start(timeout: Duration) -> (Client, Streams) {
             }
         }
     });
-    let options =
-        Options { discover: false, timeout, keepalive_interval: FAILURE_PAUSE, ..Options::default() };
+    let options = Options {
+        discover: false,
+        timeout,
+        keepalive_interval: FAILURE_PAUSE,
+        ..Options::default()
+    };
     let client = Client::new([addr.await], options).unwrap();
     client.set("k", "v").await.unwrap();
     (client, streams)
 }
 
-/// Makes concurrent writes. Returns the results of all but the first, which is unary because no other call is in flight yet.
+/// Makes concurrent writes. Returns the results of all but the first, which is unary because no
+/// other call is in flight yet.
 async fn burst(client: &Client) -> Vec<Result<u64, Error>> {
     join_all((0..=BURST).map(|_| client.set("k", vec![0; 1000]))).await.split_off(1)
 }
@@ -193,7 +199,11 @@ async fn a_pipeline_goes_on_while_the_runtime_of_its_first_caller_is_idle() {
 fn enqueue(pipeline: &mut PipelineStream, timeout: Duration) -> oneshot::Receiver<PipelinedResult> {
     let (answer, receiver) = oneshot::channel();
     let request = Request::Set(<_>::default());
-    pipeline.push(request, Instant::now() + timeout, PipelineWaiter { result_sender: answer, bytes: 1 });
+    pipeline.push(
+        request,
+        Instant::now() + timeout,
+        PipelineWaiter { result_sender: answer, bytes: 1 },
+    );
     receiver
 }
 
@@ -203,8 +213,9 @@ async fn only_awaited_calls_are_sent_and_a_sent_write_is_repeated_only_after_the
         [(PipelineInterruption::NotBegun, true), (PipelineInterruption::Unknown("".into()), false)]
     {
         let mut pipeline = PipelineStream::default();
-        let pipelines =
-            MemberConnection::new("127.0.0.1:1", &Options::default(), None).expect("valid").pipelines;
+        let pipelines = MemberConnection::new("127.0.0.1:1", &Options::default(), None)
+            .expect("valid")
+            .pipelines;
         let [cancelled, _expired, sent] =
             [CHECK_INTERVAL, Duration::ZERO, CHECK_INTERVAL].map(|it| enqueue(&mut pipeline, it));
         drop(cancelled);
@@ -214,6 +225,9 @@ async fn only_awaited_calls_are_sent_and_a_sent_write_is_repeated_only_after_the
         pipelines.lock().open.insert(1, pipeline);
         drop(PipelineTask { pipelines, number: 1, outcome });
         let status = sent.await.expect("it has an answer").expect_err("it has no result");
-        assert_eq!(AttemptFailure::from_status("a:1", &status).allows_retry(CallKind::Write), repeats);
+        assert_eq!(
+            AttemptFailure::from_status("a:1", &status).allows_retry(CallKind::Write),
+            repeats
+        );
     }
 }

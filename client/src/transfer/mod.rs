@@ -1,8 +1,13 @@
-//! Implements the idle timeout of a call, which distinguishes a slow response from an unresponsive member.
+//! Implements the idle timeout of a call, which distinguishes a slow response from an unresponsive
+//! member.
 //!
-//! A timeout on the whole response would fail every large response on a slow link, and each retry would start over. So each attempt gets its own [`MonitoredChannel`], which records when the bytes of its responses arrive. The attempt's timeout then counts only the time in which nothing has arrived.
+//! A timeout on the whole response would fail every large response on a slow link, and each retry
+//! would start over. So each attempt gets its own [`MonitoredChannel`], which records when the
+//! bytes of its responses arrive. The attempt's timeout then counts only the time in which nothing
+//! has arrived.
 //!
-//! Traffic on the connection's other streams does not reset the timeout. A member that is partitioned from its cluster serves no read, but may still send the responses of a watch.
+//! Traffic on the connection's other streams does not reset the timeout. A member that is
+//! partitioned from its cluster serves no read, but may still send the responses of a watch.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,7 +21,8 @@ use tonic::codegen::http::{Request, Response};
 use tonic::transport;
 use tower::Service;
 
-/// A request of at least this size may need seconds on a slow link, so its timeout error suggests a longer timeout.
+/// A request of at least this size may need seconds on a slow link, so its timeout error suggests a
+/// longer timeout.
 const LARGE_REQUEST_BYTES: usize = 64 << 10;
 const REMEDY: &str = "on a slow link, raise the time limit (--timeout)";
 
@@ -25,14 +31,18 @@ const REMEDY: &str = "on a slow link, raise the time limit (--timeout)";
 pub(crate) struct AttemptTimeouts {
     /// The attempt fails if nothing arrives for this long.
     pub(crate) idle_timeout: Duration,
-    /// The deadline of the whole call, which applies even while data is arriving. It is also sent to the server.
+    /// The deadline of the whole call, which applies even while data is arriving. It is also sent
+    /// to the server.
     pub(crate) deadline: Instant,
 }
 
 impl AttemptTimeouts {
     /// Returns timeouts that end the attempt only at `deadline`, with no shorter idle timeout.
     pub(crate) fn until(deadline: Instant) -> AttemptTimeouts {
-        AttemptTimeouts { idle_timeout: deadline.saturating_duration_since(Instant::now()), deadline }
+        AttemptTimeouts {
+            idle_timeout: deadline.saturating_duration_since(Instant::now()),
+            deadline,
+        }
     }
 
     /// Returns the time at which the attempt times out, if nothing arrives after `since`.
@@ -84,7 +94,8 @@ impl TransferMonitor {
                 return Some(output);
             }
 
-            // The timer has expired. If data has arrived since it was set, extend it from the last arrival.
+            // The timer has expired. If data has arrived since it was set, extend it from the last
+            // arrival.
             let later_end = end_after(self.lock().last_arrival?);
             if later_end <= end {
                 return None;
@@ -98,10 +109,13 @@ impl TransferMonitor {
         self.lock().request_bytes = bytes;
     }
 
-    /// Returns an error message with advice, if a large request or response may have caused a timeout. A response counts as still arriving only if its last bytes came within `idle_timeout`.
+    /// Returns an error message with advice, if a large request or response may have caused a
+    /// timeout. A response counts as still arriving only if its last bytes came within
+    /// `idle_timeout`.
     pub(crate) fn explain_timeout(&self, addr: &str, idle_timeout: Duration) -> Option<String> {
         let progress = self.lock();
-        let is_recent = progress.last_arrival.is_some_and(|arrival| arrival.elapsed() < idle_timeout);
+        let is_recent =
+            progress.last_arrival.is_some_and(|arrival| arrival.elapsed() < idle_timeout);
         if progress.is_receiving && is_recent {
             return Some(format!("the response of {addr} was still arriving; {REMEDY}"));
         }
@@ -122,7 +136,8 @@ impl TransferMonitor {
     }
 }
 
-/// A gRPC channel for one attempt, which records the arrival of response data. Clones record in the same [`TransferMonitor`].
+/// A gRPC channel for one attempt, which records the arrival of response data. Clones record in the
+/// same [`TransferMonitor`].
 #[derive(Clone, Debug)]
 pub(crate) struct MonitoredChannel {
     connection: transport::Channel,
@@ -134,7 +149,8 @@ impl MonitoredChannel {
         MonitoredChannel { connection, transfer: TransferMonitor::default() }
     }
 
-    /// Returns a channel on the same connection with its own record, so that its responses do not reset this channel's idle timeout.
+    /// Returns a channel on the same connection with its own record, so that its responses do not
+    /// reset this channel's idle timeout.
     pub(crate) fn separate(&self) -> MonitoredChannel {
         MonitoredChannel::new(self.connection.clone())
     }
@@ -167,7 +183,9 @@ impl Future for MonitoredResponse<transport::channel::ResponseFuture> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let response = ready!(Pin::new(&mut self.inner).poll(cx))?;
         self.transfer.record_arrival(false);
-        Poll::Ready(Ok(response.map(|inner| MonitoredResponse { inner, transfer: self.transfer.clone() })))
+        Poll::Ready(Ok(
+            response.map(|inner| MonitoredResponse { inner, transfer: self.transfer.clone() })
+        ))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Tests the timeouts of attempts against a fake member whose responses the test sends chunk by chunk.
+//! Tests the timeouts of attempts against a fake member whose responses the test sends chunk by
+//! chunk.
 
 use std::assert_matches;
 
@@ -85,7 +86,8 @@ impl Link {
         call
     }
 
-    /// Delivers what the member has sent, and then advances the clock. It makes unrelated requests to do so, and their responses must not reset the idle timeout of the call under test.
+    /// Delivers what the member has sent, and then advances the clock. It makes unrelated requests
+    /// to do so, and their responses must not reset the idle timeout of the call under test.
     async fn pass(&self, time: Duration) {
         for _ in 0..3 {
             assert!(self.client.member_list().await.unwrap_err().is_unimplemented());
@@ -93,7 +95,8 @@ impl Link {
         fake::advance_clock(time).await;
     }
 
-    /// Sends the first `count` chunks of a response, with a pause after each. Ends the response if those are all its chunks.
+    /// Sends the first `count` chunks of a response, with a pause after each. Ends the response if
+    /// those are all its chunks.
     async fn trickle(&self, call: &Call, count: usize, pause: Duration) {
         let pair = KeyValue { key: "k".into(), value: vec![7; 1200].into(), ..KeyValue::default() };
         let message = RangeResponse { kvs: vec![pair], ..RangeResponse::default() }.encode_to_vec();

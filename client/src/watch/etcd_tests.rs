@@ -246,7 +246,8 @@ async fn a_full_queue_of_compacted_events_ends_a_watch_only_where_a_gap_may_foll
     let all = events(&"k ".repeat(200));
     for (version, compacted, is_ended) in [
         ("3.5.12", 200, true),
-        // Only one of the periodic lag checks finds its revision compacted, which does not end the watch.
+        // Only one of the periodic lag checks finds its revision compacted, which does not end the
+        // watch.
         ("3.5.12", 2 + i64::from(CHECK_INTERVAL), false),
         ("3.5.13", 200, false),
     ] {

@@ -1,6 +1,8 @@
 //! A watch of all keys that stays on one member, for programs that copy a cluster.
 //!
-//! Unlike a [`Watch`](super::Watch), a feed never resumes elsewhere: it ends with its connection. So its events, reads and backups all come from the same history, even if the cluster is restored in the meantime.
+//! Unlike a [`Watch`](super::Watch), a feed never resumes elsewhere: it ends with its connection.
+//! So its events, reads and backups all come from the same history, even if the cluster is restored
+//! in the meantime.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,9 +12,10 @@ use tonic::{Code, Status, Streaming};
 
 use super::parts::{self, decode};
 use super::{WatchError, probe, status_of_cancel_reason};
+use crate::attempts::MAX_LOGINS;
 use crate::backup::Backup;
 use crate::client::Client;
-use crate::failure::{Error, AttemptFailure, CallKind};
+use crate::failure::{AttemptFailure, CallKind, Error};
 use crate::keys::Keys;
 use crate::proto::api::kv_client::KvClient;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
@@ -26,7 +29,6 @@ use crate::proto::mvccpb::Event;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{BrowseQuota, QuotasRequest};
 use crate::request::CallAttempt;
-use crate::attempts::MAX_LOGINS;
 
 /// The changes of all keys, from one member. Dropping it ends the watch.
 pub struct Feed {
@@ -35,7 +37,8 @@ pub struct Feed {
     source: FeedSource,
 }
 
-/// The fields of a `WatchResponse` that show that the watch has ended. Decoding only these skips the events.
+/// The fields of a `WatchResponse` that show that the watch has ended. Decoding only these skips
+/// the events.
 #[derive(Message)]
 struct WatchCancelFields {
     #[prost(bool, tag = "4")]
@@ -52,7 +55,8 @@ async fn receive(responses: &mut Streaming<Bytes>) -> Result<(WatchCancelFields,
     Ok((decode(bytes.clone())?, bytes))
 }
 
-/// Makes calls to the member of a [`Feed`], on the feed's connection. A call is retried only if its token has expired, after a new login on the same connection.
+/// Makes calls to the member of a [`Feed`], on the feed's connection. A call is retried only if its
+/// token has expired, after a new login on the same connection.
 #[derive(Clone)]
 pub struct FeedSource {
     client: Client,
@@ -60,13 +64,14 @@ pub struct FeedSource {
 }
 
 impl Client {
-    /// Watches all keys on one member, from `start_revision` on, or from now on if that is 0. Each feed
-    /// logs in separately.
+    /// Watches all keys on one member, from `start_revision` on, or from now on if that is 0. Each
+    /// feed logs in separately.
     ///
     /// # Errors
     /// When no member created the watch in time, or the user may not read all keys.
     pub async fn feed(&self, start_revision: u64) -> Result<Feed, Error> {
-        // Log in anew for each feed. A restored etcd does not reject a token from before the restore: it blocks until it reaches the Raft index in that token.
+        // Log in anew for each feed. A restored etcd does not reject a token from before the
+        // restore: it blocks until it reaches the Raft index in that token.
         let client = self
             .login
             .as_ref()
@@ -88,7 +93,9 @@ impl Feed {
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
         let mut responses = parts::open(&source.member, requests).await?;
         match receive(&mut responses).await?.0 {
-            WatchCancelFields { canceled: true, cancel_reason, .. } => Err(status_of_cancel_reason(&cancel_reason)),
+            WatchCancelFields { canceled: true, cancel_reason, .. } => {
+                Err(status_of_cancel_reason(&cancel_reason))
+            }
             _ => Ok(Feed { header, responses, source }),
         }
     }
@@ -105,7 +112,8 @@ impl Feed {
         self.source.clone()
     }
 
-    /// Waits for the events of one or more whole revisions. A partitioned member sends nothing and this call keeps waiting, so call [`FeedSource::revision`] regularly to detect that.
+    /// Waits for the events of one or more whole revisions. A partitioned member sends nothing and
+    /// this call keeps waiting, so call [`FeedSource::revision`] regularly to detect that.
     ///
     /// # Errors
     /// When the feed has ended. After [`WatchError::Interrupted`], a new feed can resume.
@@ -114,12 +122,16 @@ impl Feed {
             match decode::<WatchResponse>(self.next_encoded().await?) {
                 Ok(response) if response.events.is_empty() => {}
                 Ok(response) => return Ok(response.events),
-                Err(status) => return Err(WatchError::Interrupted(self.source.record_failure(&status))),
+                Err(status) => {
+                    return Err(WatchError::Interrupted(self.source.record_failure(&status)));
+                }
             }
         }
     }
 
-    /// Waits for the next `WatchResponse`, and returns it still encoded. It contains only whole revisions, or no events. This saves memory: the decoded events of a large delete need five times as much.
+    /// Waits for the next `WatchResponse`, and returns it still encoded. It contains only whole
+    /// revisions, or no events. This saves memory: the decoded events of a large delete need five
+    /// times as much.
     ///
     /// # Errors
     /// As for [`next`](Feed::next).
@@ -128,7 +140,9 @@ impl Feed {
             Ok((WatchCancelFields { compact_revision: revision @ 1.., .. }, _)) => {
                 return Err(WatchError::Compacted { revision });
             }
-            Ok((WatchCancelFields { canceled: true, cancel_reason, .. }, _)) => status_of_cancel_reason(&cancel_reason),
+            Ok((WatchCancelFields { canceled: true, cancel_reason, .. }, _)) => {
+                status_of_cancel_reason(&cancel_reason)
+            }
             Ok((_, bytes)) => return Ok(bytes),
             Err(status) => status,
         };
@@ -142,7 +156,8 @@ impl FeedSource {
     /// # Errors
     /// When the member reaches no majority in time.
     pub async fn revision(&self) -> Result<u64, Error> {
-        let read = |member: CallAttempt| async move { probe(&member, Bytes::from_static(&[0])).await };
+        let read =
+            |member: CallAttempt| async move { probe(&member, Bytes::from_static(&[0])).await };
         Ok(self.call(read).await?.revision.cast_unsigned())
     }
 
@@ -153,7 +168,8 @@ impl FeedSource {
         matches!(self.with_idle_timeout(call).await, Some(Ok(_)))
     }
 
-    /// Returns the state of access control, or `None` if the server lacks this call, as etcd 3.4 does.
+    /// Returns the state of access control, or `None` if the server lacks this call, as etcd 3.4
+    /// does.
     ///
     /// # Errors
     /// When the member does not respond in time, or rejects the user.
@@ -195,14 +211,16 @@ impl FeedSource {
         Ok(self.call(send).await?.into_inner().granted_ttl.try_into().unwrap_or(0))
     }
 
-    /// Takes a backup of the member's store, which contains every revision that the feed has returned.
+    /// Takes a backup of the member's store, which contains every revision that the feed has
+    /// returned.
     ///
     /// # Errors
     /// When the member does not begin to respond in time, or rejects the user.
     pub async fn backup(&self) -> Result<Backup, Error> {
         self.revision().await?;
         let channel = &self.member.channel;
-        let open = |member| self.client.open_backup(CallAttempt { channel: channel.clone(), ..member });
+        let open =
+            |member| self.client.open_backup(CallAttempt { channel: channel.clone(), ..member });
         let messages = self.call(open).await?;
         Ok(Backup { messages, is_current: true })
     }
@@ -221,14 +239,24 @@ impl FeedSource {
         }
     }
 
-    /// Waits for `call`. Returns `None` once neither the feed nor its backups have received data for the timeout.
+    /// Waits for `call`. Returns `None` once neither the feed nor its backups have received data
+    /// for the timeout.
     ///
-    /// On a slow link, a response can be queued for many seconds behind the bytes of those streams, so their traffic extends the timeout. A partitioned member soon has nothing left to send, so it is still detected.
+    /// On a slow link, a response can be queued for many seconds behind the bytes of those streams,
+    /// so their traffic extends the timeout. A partitioned member soon has nothing left to send, so
+    /// it is still detected.
     async fn with_idle_timeout<F: Future>(&self, call: F) -> Option<F::Output> {
-        self.member.channel.transfer.with_idle_timeout(self.client.pool.options().timeout, call).await
+        self.member
+            .channel
+            .transfer
+            .with_idle_timeout(self.client.pool.options().timeout, call)
+            .await
     }
 
-    async fn call_as_user<T, Fut>(&self, send: impl Fn(CallAttempt) -> Fut) -> Result<T, AttemptFailure>
+    async fn call_as_user<T, Fut>(
+        &self,
+        send: impl Fn(CallAttempt) -> Fut,
+    ) -> Result<T, AttemptFailure>
     where
         Fut: Future<Output = Result<T, Status>>,
     {
@@ -248,8 +276,9 @@ impl FeedSource {
         let mut invalid_session = None;
         let mut logins = 0;
         loop {
-            let log_in =
-                || async { login.credentials.exchange_for_token(with_token(None)).await.map_err(to_failure) };
+            let log_in = || async {
+                login.credentials.exchange_for_token(with_token(None)).await.map_err(to_failure)
+            };
             let session = login.session(invalid_session.as_ref(), log_in).await?;
             match send(with_token(session.token.clone())).await.map_err(to_failure) {
                 Err(failure) if session.is_invalidated_by(&failure) && logins < MAX_LOGINS => {

@@ -1,8 +1,16 @@
-//! Opens the watch stream of a [`History`](super::History), and chooses how to detect that all past events have arrived.
+//! Opens the watch stream of a [`History`](super::History), and chooses how to detect that all past
+//! events have arrived.
 //!
-//! Normally the response to a progress request shows that, but not on every server. Old releases of etcd send it before the past events (etcd's issue 15220), and releases with the first fix never send it to a watch without events (17507). `etcd grpc-proxy` drops the request, whichever server is behind it.
+//! Normally the response to a progress request shows that, but not on every server. Old releases of
+//! etcd send it before the past events (etcd's issue 15220), and releases with the first fix never
+//! send it to a watch without events (17507). `etcd grpc-proxy` drops the request, whichever server
+//! is behind it.
 //!
-//! The fallback relies on every revision having an event: the client watches all keys up to the last revision, and filters the events itself. For a single key that would be slow, and the user may not be allowed to read the other keys. So on an old etcd, the history of a single key detects its end with a [`ProgressSentinel`]. Behind the proxy, it ends with the key's last put, if the key has a value.
+//! The fallback relies on every revision having an event: the client watches all keys up to the
+//! last revision, and filters the events itself. For a single key that would be slow, and the user
+//! may not be allowed to read the other keys. So on an old etcd, the history of a single key
+//! detects its end with a [`ProgressSentinel`]. Behind the proxy, it ends with the key's last put,
+//! if the key has a value.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -18,7 +26,8 @@ use crate::proto::mvccpb::Event;
 use crate::reason::ErrorReason;
 use crate::request::{CallAttempt, etcd_kv_client};
 
-/// The watch id that a history requests. `etcd grpc-proxy` ignores it and assigns another id, which is how the client detects the proxy.
+/// The watch id that a history requests. `etcd grpc-proxy` ignores it and assigns another id, which
+/// is how the client detects the proxy.
 const WATCH_ID: i64 = 1;
 /// The length of a range end that sorts after every key: one byte more than mökv's longest key.
 const RANGE_END_BYTES: usize = 4097;
@@ -32,7 +41,8 @@ pub(super) async fn open(
     last: i64,
 ) -> Result<WatchSession, Status> {
     let is_one_key = request.range_end.is_empty();
-    // A sentinel needs a known old release: later releases reject its watches, and an unknown one may be later.
+    // A sentinel needs a known old release: later releases reject its watches, and an unknown one
+    // may be later.
     let suits_sentinel = is_one_key && release != EtcdRelease::Unknown;
     if release.withholds_progress() && !suits_sentinel {
         return watch_all(member, release, header, &request, last).await;
@@ -57,7 +67,8 @@ pub(super) async fn open(
     watch_all(member, release, header, &request, last).await
 }
 
-/// Returns the revision of the put that set the key's value as of `last`. Returns `None` if the key had no value then, `last` is compacted, or the watch filters out puts.
+/// Returns the revision of the put that set the key's value as of `last`. Returns `None` if the key
+/// had no value then, `last` is compacted, or the watch filters out puts.
 async fn last_put(
     member: &CallAttempt,
     request: &WatchCreateRequest,
@@ -82,7 +93,9 @@ async fn watch_all(
     request: &WatchCreateRequest,
     last: i64,
 ) -> Result<WatchSession, Status> {
-    // Start before `last`. If `last` is the compacted revision, it may have no event left, and a watch from there would wait forever. A watch from an earlier revision reports the compaction instead.
+    // Start before `last`. If `last` is the compacted revision, it may have no event left, and a
+    // watch from there would wait forever. A watch from an earlier revision reports the compaction
+    // instead.
     let start_revision = request.start_revision.min((last - 1).max(1));
     let all = WatchCreateRequest {
         start_revision,
@@ -98,9 +111,11 @@ async fn watch_all(
     }
 }
 
-/// Returns a range that covers all keys, with a random end so that no other watch has the same range.
+/// Returns a range that covers all keys, with a random end so that no other watch has the same
+/// range.
 ///
-/// `etcd grpc-proxy` merges watches of the same range, and a watch that is still catching up can then skip events. Old releases of the proxy also reject a range without an end.
+/// `etcd grpc-proxy` merges watches of the same range, and a watch that is still catching up can
+/// then skip events. Old releases of the proxy also reject a range without an end.
 fn all_keys() -> Keys {
     let mut end = vec![0xff; RANGE_END_BYTES];
     end.extend(RandomState::new().hash_one(()).to_be_bytes());
@@ -143,7 +158,8 @@ mod tests {
         Some(ResponseHeader { revision: 5, ..<_>::default() })
     }
 
-    /// Serves a watch as etcd 3.4.23 does: the progress response overtakes the events, and each round sends one revision.
+    /// Serves a watch as etcd 3.4.23 does: the progress response overtakes the events, and each
+    /// round sends one revision.
     async fn watch(
         call: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<stream::BoxStream<'static, Result<WatchResponse, Status>>>, Status> {

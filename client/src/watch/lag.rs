@@ -1,8 +1,14 @@
-//! Detects that a watch has fallen behind a compaction, on releases of etcd that would then silently skip events.
+//! Detects that a watch has fallen behind a compaction, on releases of etcd that would then
+//! silently skip events.
 //!
-//! etcd cancels a compacted watch by queuing a response on its stream. If that queue is full, releases before 3.4.31 and 3.5.13 instead continue the watch at the current revision, and nothing in the stream shows the gap.
+//! etcd cancels a compacted watch by queuing a response on its stream. If that queue is full,
+//! releases before 3.4.31 and 3.5.13 instead continue the watch at the current revision, and
+//! nothing in the stream shows the gap.
 //!
-//! But the 128 responses in the full queue still arrive before the gap, and their revisions are compacted by then. So the client regularly reads at the revision that it has just received, and abandons the stream if two reads in a row fail. The next stream then reports the compaction. A single failure is normal: the latest revision can be compacted while its response is in flight.
+//! But the 128 responses in the full queue still arrive before the gap, and their revisions are
+//! compacted by then. So the client regularly reads at the revision that it has just received, and
+//! abandons the stream if two reads in a row fail. The next stream then reports the compaction. A
+//! single failure is normal: the latest revision can be compacted while its response is in flight.
 
 use std::time::Duration;
 
@@ -13,7 +19,9 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::reason::ErrorReason;
 use crate::request::{CallAttempt, etcd_kv_client};
 
-/// The number of responses with events between two checks. It is below half of etcd's queue of 128, so that two checks fall within any full queue, even if that also holds a few responses without events.
+/// The number of responses with events between two checks. It is below half of etcd's queue of 128,
+/// so that two checks fall within any full queue, even if that also holds a few responses without
+/// events.
 pub(super) const CHECK_INTERVAL: u32 = 60;
 
 /// Checks periodically whether the revisions that one watch stream delivers are already compacted.
@@ -24,7 +32,9 @@ pub(super) struct CompactionLagCheck {
 }
 
 impl CompactionLagCheck {
-    /// Counts a response whose events end at `revision`, and periodically checks whether that revision is compacted. Returns false if the stream may have a gap ahead, or the member does not respond within `limit`.
+    /// Counts a response whose events end at `revision`, and periodically checks whether that
+    /// revision is compacted. Returns false if the stream may have a gap ahead, or the member does
+    /// not respond within `limit`.
     pub(super) async fn check_after_response(
         &mut self,
         member: &CallAttempt,

@@ -1,24 +1,33 @@
 //! Watches that resume on another member when their member fails.
 //!
-//! A background task reads the watch stream, and tracks the first revision that it has not received completely. After a failure, it starts a new stream at that revision, so there is no gap. A large revision arrives in [`parts`], and the task drops the events that the new stream repeats.
+//! A background task reads the watch stream, and tracks the first revision that it has not received
+//! completely. After a failure, it starts a new stream at that revision, so there is no gap. A
+//! large revision arrives in [`parts`], and the task drops the events that the new stream repeats.
 //!
-//! A member that is frozen, partitioned or unable to apply its log sends nothing, just like a healthy member whose watched keys do not change. So the task probes a quiet member with a linearizable read. It also requests a progress notification, or a quiet watch would later resume from a revision that has been compacted. A proxy can route the probes to any member, so the task also abandons a stream that reports no progress while other members respond to the probes.
+//! A member that is frozen, partitioned or unable to apply its log sends nothing, just like a
+//! healthy member whose watched keys do not change. So the task probes a quiet member with a
+//! linearizable read. It also requests a progress notification, or a quiet watch would later resume
+//! from a revision that has been compacted. A proxy can route the probes to any member, so the task
+//! also abandons a stream that reports no progress while other members respond to the probes.
 //!
-//! If the auth token of a stream expires, its probe fails or the server cancels it. The next stream logs in again.
+//! If the auth token of a stream expires, its probe fails or the server cancels it. The next stream
+//! logs in again.
 //!
 //! Old releases of etcd can skip events. [`release`] lists their bugs, and the workaround for each.
 //!
-//! A compaction of events that a watch still needs ends that watch. For a [`History`], the task instead reports the compaction and waits until [`History::next_kept`] sends the revision at which to continue.
+//! A compaction of events that a watch still needs ends that watch. For a [`History`], the task
+//! instead reports the compaction and waits until [`History::next_kept`] sends the revision at
+//! which to continue.
 
 #[cfg(test)]
 mod etcd_tests;
 pub(crate) mod feed;
 mod history;
 mod lag;
-mod rollback;
 pub(crate) mod mirror;
 mod parts;
 mod release;
+mod rollback;
 mod sentinel;
 mod session;
 #[cfg(test)]
@@ -32,18 +41,18 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
+use crate::attempts::MAX_RETRY_DELAY;
 use crate::client::Client;
-use crate::failure::{Error, CallKind};
+use crate::failure::{CallKind, Error};
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::reason::ErrorReason;
 use crate::request::{CallAttempt, etcd_kv_client};
-use crate::attempts::MAX_RETRY_DELAY;
 use lag::CompactionLagCheck;
-use rollback::RollbackDetector;
 use parts::{DuplicateFilter, EventBatch};
 use release::EtcdRelease;
+use rollback::RollbackDetector;
 use session::{HistoryEnd, MAX_STALLED_PROBES, WatchSession};
 
 /// A message from the background task of a watch to its [`Watch`] handle.
@@ -58,7 +67,8 @@ enum WatchMessage {
 
 type WatchSender = mpsc::Sender<Result<WatchMessage, WatchError>>;
 
-/// A compaction that has overtaken a [`History`]. Its task waits until the caller chooses where to continue.
+/// A compaction that has overtaken a [`History`]. Its task waits until the caller chooses where to
+/// continue.
 #[derive(Debug)]
 struct CompactionPause {
     /// The first revision at which a watch can start.
@@ -69,9 +79,15 @@ struct CompactionPause {
 
 /// The changes of a range of keys. Dropping it ends the watch.
 ///
-/// If its member fails, the watch resumes on another member, without a gap or a duplicate. A member can also hang, or be partitioned, while its connection stays open. So after two seconds without a response, the watch makes a linearizable read on that member, and moves to another one if the read takes longer than [`Options::keepalive_timeout`](crate::Options::keepalive_timeout).
+/// If its member fails, the watch resumes on another member, without a gap or a duplicate. A member
+/// can also hang, or be partitioned, while its connection stays open. So after two seconds without
+/// a response, the watch makes a linearizable read on that member, and moves to another one if the
+/// read takes longer than [`Options::keepalive_timeout`](crate::Options::keepalive_timeout).
 ///
-/// A cluster that is rolled back to a copy of its data keeps its id. The watch detects the rollback by comparing the cluster's revision and history with the last changes that it has received, and ends with [`WatchError::Compacted`]. It can miss a rollback if new writes have already passed the last revision that it received.
+/// A cluster that is rolled back to a copy of its data keeps its id. The watch detects the rollback
+/// by comparing the cluster's revision and history with the last changes that it has received, and
+/// ends with [`WatchError::Compacted`]. It can miss a rollback if new writes have already passed
+/// the last revision that it received.
 #[derive(Debug)]
 pub struct Watch {
     messages: mpsc::Receiver<Result<WatchMessage, WatchError>>,
@@ -87,7 +103,8 @@ pub struct History {
     watch: Watch,
     revision: u64,
     client: Client,
-    /// The first key of the watched range. `next_kept` reads it to test for a compaction, because the user is known to have permission for it.
+    /// The first key of the watched range. `next_kept` reads it to test for a compaction, because
+    /// the user is known to have permission for it.
     key: Bytes,
 }
 
@@ -96,7 +113,8 @@ pub struct History {
 pub enum Past {
     /// The next events, which may end within a revision.
     Events(Vec<Event>),
-    /// Some events were compacted and are skipped. They may include the rest of the last returned revision.
+    /// Some events were compacted and are skipped. They may include the rest of the last returned
+    /// revision.
     Compacted {
         /// The oldest revision that can be read. The events continue after it.
         base: u64,
@@ -111,7 +129,8 @@ pub enum WatchError {
     /// continues, and misses nothing.
     #[error(transparent)]
     Interrupted(Error),
-    /// The watch has ended, because its next events were compacted, or the cluster was rolled back to a backup or a copy of its data.
+    /// The watch has ended, because its next events were compacted, or the cluster was rolled back
+    /// to a backup or a copy of its data.
     #[error("the changes before revision {revision} were compacted; read the keys again")]
     Compacted {
         /// The first revision at which a watch can start: the compacted one, or the next.
@@ -123,11 +142,12 @@ pub enum WatchError {
 }
 
 impl Client {
-    /// Watches keys from `start_revision` on, or from now on if that is 0. [`WatchCreateRequest::new`] builds the
-    /// request. Its `fragment` is ignored: [`Watch::next_part`] reads a large revision in parts.
+    /// Watches keys from `start_revision` on, or from now on if that is 0.
+    /// [`WatchCreateRequest::new`] builds the request. Its `fragment` is ignored:
+    /// [`Watch::next_part`] reads a large revision in parts.
     ///
-    /// etcd before 3.4.36 and 3.5.18 omits the deletes of the compacted revision, so a watch that starts
-    /// there ends with [`WatchError::Compacted`].
+    /// etcd before 3.4.36 and 3.5.18 omits the deletes of the compacted revision, so a watch that
+    /// starts there ends with [`WatchError::Compacted`].
     ///
     /// # Errors
     /// When no member created the watch in time, or the request is invalid.
@@ -135,7 +155,8 @@ impl Client {
         self.watch_after(RollbackDetector::default(), request).await
     }
 
-    /// Starts a watch for a caller that has already read from the cluster. `rollback_detector` describes what it has read, so that the watch can detect a rollback since then.
+    /// Starts a watch for a caller that has already read from the cluster. `rollback_detector`
+    /// describes what it has read, so that the watch can detect a rollback since then.
     async fn watch_after(
         &self,
         rollback_detector: RollbackDetector,
@@ -157,17 +178,24 @@ impl Client {
         self.watch(WatchCreateRequest::new(Keys::prefix(prefix))).await
     }
 
-    /// Reads the past changes from the request's `start_revision` up to now. They include every write that was acknowledged before the call. If `start_revision` is 0, they begin at the oldest retained revision, whose delete events a compaction may have dropped.
+    /// Reads the past changes from the request's `start_revision` up to now. They include every
+    /// write that was acknowledged before the call. If `start_revision` is 0, they begin at the
+    /// oldest retained revision, whose delete events a compaction may have dropped.
     ///
     /// # Errors
-    /// Those of [`Client::watch`]. On etcd before 3.4.31 and 3.5.13, the history of more than one key needs
-    /// a user who may read all keys. So does any history behind `etcd grpc-proxy`, except that of one key with a value.
+    /// Those of [`Client::watch`]. On etcd before 3.4.31 and 3.5.13, the history of more than one
+    /// key needs a user who may read all keys. So does any history behind `etcd grpc-proxy`, except
+    /// that of one key with a value.
     pub async fn history(&self, mut request: WatchCreateRequest) -> Result<History, Error> {
         let starts_at_oldest = request.start_revision == 0;
         if starts_at_oldest {
             request.start_revision = 1;
         }
-        let reader = WatchReader { last_revision: Some(i64::MAX), starts_at_oldest, ..WatchReader::new(self, request) };
+        let reader = WatchReader {
+            last_revision: Some(i64::MAX),
+            starts_at_oldest,
+            ..WatchReader::new(self, request)
+        };
         let stream = reader.open().await?;
         let last = stream.header.revision;
         let key = reader.request.key.clone();
@@ -180,7 +208,8 @@ impl Watch {
     /// Waits for the events of one or more whole revisions. Cancelling the call loses none.
     ///
     /// # Errors
-    /// After [`WatchError::Interrupted`], call it again. Any other error is final, and every later call returns it too.
+    /// After [`WatchError::Interrupted`], call it again. Any other error is final, and every later
+    /// call returns it too.
     pub async fn next(&mut self) -> Result<Vec<Event>, WatchError> {
         loop {
             let Some(part) = self.receive().await? else { return Ok(Vec::new()) };
@@ -195,14 +224,18 @@ impl Watch {
         }
     }
 
-    /// Waits for the next events, which may end in the middle of a revision. Each event is still delivered once and in order, even if a member fails. Cancelling the call loses no event.
+    /// Waits for the next events, which may end in the middle of a revision. Each event is still
+    /// delivered once and in order, even if a member fails. Cancelling the call loses no event.
     ///
-    /// Use this if a revision can be very large, such as the delete of a large prefix. [`next`](Watch::next) would hold all events of that revision in memory.
+    /// Use this if a revision can be very large, such as the delete of a large prefix.
+    /// [`next`](Watch::next) would hold all events of that revision in memory.
     ///
-    /// etcd sends such a revision as one message, which stays in memory until its last part is returned.
+    /// etcd sends such a revision as one message, which stays in memory until its last part is
+    /// returned.
     ///
     /// # Errors
-    /// Those of [`Watch::next`]. After an error that ends the watch, the last revision may be incomplete.
+    /// Those of [`Watch::next`]. After an error that ends the watch, the last revision may be
+    /// incomplete.
     pub async fn next_part(&mut self) -> Result<Vec<Event>, WatchError> {
         while self.buffered_events.is_empty() {
             let Some(part) = self.receive().await? else { break };
@@ -211,15 +244,20 @@ impl Watch {
         Ok(std::mem::take(&mut self.buffered_events))
     }
 
-    /// Returns a revision up to which the watched keys have not changed since the last returned events, if a member has reported one. Members report it every few seconds while a call waits for events. A new watch can start after this revision, even if the revisions of the last events have been compacted.
+    /// Returns a revision up to which the watched keys have not changed since the last returned
+    /// events, if a member has reported one. Members report it every few seconds while a call waits
+    /// for events. A new watch can start after this revision, even if the revisions of the last
+    /// events have been compacted.
     ///
-    /// By default, etcd before 3.4.25 and 3.5.8 reports progress only every ten minutes. Behind `etcd grpc-proxy`, there may be no reports.
+    /// By default, etcd before 3.4.25 and 3.5.8 reports progress only every ten minutes. Behind
+    /// `etcd grpc-proxy`, there may be no reports.
     #[must_use]
     pub fn progress(&self) -> Option<u64> {
         self.progress.filter(|_| self.buffered_events.is_empty())
     }
 
-    /// Waits for the next events from the background task. Returns `None` at the end of a [`History`].
+    /// Waits for the next events from the background task. Returns `None` at the end of a
+    /// [`History`].
     async fn receive(&mut self) -> Result<Option<EventBatch>, WatchError> {
         loop {
             if let Some(CompactionPause { revision, .. }) = self.pause {
@@ -241,8 +279,8 @@ impl Watch {
         }
     }
 
-    /// Returns the events one by one. The stream continues after [`WatchError::Interrupted`], and ends after
-    /// any other error.
+    /// Returns the events one by one. The stream continues after [`WatchError::Interrupted`], and
+    /// ends after any other error.
     pub fn into_stream(
         self,
     ) -> impl futures_util::Stream<Item = Result<Event, WatchError>> + Send + Unpin {
@@ -275,17 +313,23 @@ impl History {
         Ok(Some(self.watch.next_part().await?).filter(|events| !events.is_empty()))
     }
 
-    /// Returns the next events as [`History::next_part`] does, but reports a compaction as [`Past::Compacted`] and continues after it. To find out how far back the retained history reaches, start it at revision 1.
+    /// Returns the next events as [`History::next_part`] does, but reports a compaction as
+    /// [`Past::Compacted`] and continues after it. To find out how far back the retained history
+    /// reaches, start it at revision 1.
     ///
     /// # Errors
-    /// Those of [`Watch::next_part`]. Here, [`WatchError::Compacted`] always means that the cluster was rolled back.
+    /// Those of [`Watch::next_part`]. Here, [`WatchError::Compacted`] always means that the cluster
+    /// was rolled back.
     pub async fn next_kept(&mut self) -> Result<Option<Past>, WatchError> {
         let next = self.next_part().await;
         let Some(CompactionPause { revision, .. }) = self.watch.pause else {
             return Ok(next?.map(Past::Events));
         };
 
-        // A member normally reports the compacted revision itself, whose events may lack deletes. If mökv has no event left of that revision, it reports the next one, whose events are complete. A read at `revision - 1` distinguishes the two cases: it succeeds only in the second.
+        // A member normally reports the compacted revision itself, whose events may lack deletes.
+        // If mökv has no event left of that revision, it reports the next one, whose events are
+        // complete. A read at `revision - 1` distinguishes the two cases: it succeeds only in the
+        // second.
         let before = RangeRequest::new(self.key.clone()).at_revision(revision - 1).count_only();
         let base = match self.client.range(before).await {
             Ok(_) => revision - 1,
@@ -310,12 +354,14 @@ impl History {
 /// The background task of a watch. It reads one stream after another, and forwards their events.
 struct WatchReader {
     client: Client,
-    /// The request for the next stream. Its `start_revision` is the first revision that was not received completely.
+    /// The request for the next stream. Its `start_revision` is the first revision that was not
+    /// received completely.
     request: WatchCreateRequest,
     overlap: DuplicateFilter,
     /// The revision at which a [`History`] ends, or `None` for an ordinary watch.
     last_revision: Option<i64>,
-    /// True if this is a history without a start revision that has had no event yet. A compaction then just moves its start forward, and is not reported.
+    /// True if this is a history without a start revision that has had no event yet. A compaction
+    /// then just moves its start forward, and is not reported.
     starts_at_oldest: bool,
     rollback_detector: RollbackDetector,
     /// The current limit on probes without progress. It starts at [`MAX_STALLED_PROBES`].
@@ -353,12 +399,16 @@ impl WatchReader {
         Watch { messages, buffered_events: Vec::new(), pause: None, progress: None }
     }
 
-    /// Opens a stream at the current start revision on any member, and checks that the cluster was not rolled back.
+    /// Opens a stream at the current start revision on any member, and checks that the cluster was
+    /// not rolled back.
     async fn open(&self) -> Result<WatchSession, Error> {
         let open = |member: CallAttempt| async move {
-            let (header, release) =
-                tokio::try_join!(probe(&member, self.request.key.clone()), EtcdRelease::detect(&member))?;
-            let is_rolled_back = !self.rollback_detector.matches_history_of(&member, header.revision).await?;
+            let (header, release) = tokio::try_join!(
+                probe(&member, self.request.key.clone()),
+                EtcdRelease::detect(&member)
+            )?;
+            let is_rolled_back =
+                !self.rollback_detector.matches_history_of(&member, header.revision).await?;
 
             let mut request = self.request.clone();
             if self.must_start_early(release) && request.start_revision > 1 {
@@ -377,13 +427,20 @@ impl WatchReader {
         self.client.call(CallKind::Read, open).await
     }
 
-    /// Returns whether a stream must start one revision early, to work around a bug of old etcd releases. They silently omit the deletes of a watch that starts exactly at the compacted revision. With the earlier start, they report the compaction instead.
+    /// Returns whether a stream must start one revision early, to work around a bug of old etcd
+    /// releases. They silently omit the deletes of a watch that starts exactly at the compacted
+    /// revision. With the earlier start, they report the compaction instead.
     fn must_start_early(&self, release: EtcdRelease) -> bool {
         release.omits_compacted_deletes() && !self.starts_at_oldest
     }
 
-    /// Forwards the events of one stream after another. Returns `Ok` at the end of a history, and the final error otherwise.
-    async fn run(&mut self, mut stream: WatchSession, sender: &WatchSender) -> Result<(), WatchError> {
+    /// Forwards the events of one stream after another. Returns `Ok` at the end of a history, and
+    /// the final error otherwise.
+    async fn run(
+        &mut self,
+        mut stream: WatchSession,
+        sender: &WatchSender,
+    ) -> Result<(), WatchError> {
         let cluster = stream.header.cluster_id;
         while stream.header.cluster_id == cluster && !stream.is_rolled_back {
             self.rollback_detector.record_revision(stream.header.revision);
@@ -410,18 +467,25 @@ impl WatchReader {
             };
         }
 
-        // The cluster was replaced or rolled back, so the caller has to read the keys again, as after a compaction.
+        // The cluster was replaced or rolled back, so the caller has to read the keys again, as
+        // after a compaction.
         Err(WatchError::Compacted { revision: stream.header.revision.cast_unsigned() + 1 })
     }
 
-    /// Moves the start of a history past a compaction. Waits for the caller to choose the new start, unless the history starts at the oldest revision anyway.
-    async fn skip_compaction(&mut self, revision: u64, sender: &WatchSender) -> Result<(), WatchError> {
+    /// Moves the start of a history past a compaction. Waits for the caller to choose the new
+    /// start, unless the history starts at the oldest revision anyway.
+    async fn skip_compaction(
+        &mut self,
+        revision: u64,
+        sender: &WatchSender,
+    ) -> Result<(), WatchError> {
         let revision = revision.max(self.request.start_revision.cast_unsigned() + 1);
         let start = if self.starts_at_oldest {
             revision
         } else {
             let (resume, start) = oneshot::channel();
-            let _ = sender.send(Ok(WatchMessage::Paused(CompactionPause { revision, resume }))).await;
+            let _ =
+                sender.send(Ok(WatchMessage::Paused(CompactionPause { revision, resume }))).await;
             start.await.map_err(|_| WatchError::Compacted { revision })?
         };
         self.request.start_revision = start.cast_signed();
@@ -433,10 +497,15 @@ impl WatchReader {
     }
 
     /// Forwards the events of one stream, until its member fails or a history is complete.
-    async fn read(&mut self, mut stream: WatchSession, sender: &WatchSender) -> Result<(), WatchError> {
+    async fn read(
+        &mut self,
+        mut stream: WatchSession,
+        sender: &WatchSender,
+    ) -> Result<(), WatchError> {
         let limit = self.client.pool.options().keepalive_timeout;
         let is_unfiltered = matches!(stream.history_end, HistoryEnd::LastEvent);
-        // Revision 1 has no event, so a history that waits for an event of each revision starts at 2.
+        // Revision 1 has no event, so a history that waits for an event of each revision starts
+        // at 2.
         if is_unfiltered && self.request.start_revision == 1 {
             self.request.start_revision = 2;
         }
@@ -445,30 +514,38 @@ impl WatchReader {
         let mut lag_check = stream.release.skips_compactions().then(CompactionLagCheck::default);
 
         while !self.is_complete() {
-            if let (HistoryEnd::LastPut(put), Some(last)) = (&stream.history_end, self.last_revision)
+            if let (HistoryEnd::LastPut(put), Some(last)) =
+                (&stream.history_end, self.last_revision)
                 && self.request.start_revision > *put
             {
                 self.request.start_revision = last + 1;
                 break;
             }
 
-            let response = stream.next(&self.request.key, limit, &mut self.max_stalled_probes).await?;
-            let Some(response) = response.filter(|received| !stream.history_end.is_skipped_by(received)) else {
+            let response =
+                stream.next(&self.request.key, limit, &mut self.max_stalled_probes).await?;
+            let Some(response) =
+                response.filter(|received| !stream.history_end.is_skipped_by(received))
+            else {
                 self.client.pool.start_cool_down(&stream.member.addr);
                 break;
             };
             self.max_stalled_probes = MAX_STALLED_PROBES;
 
             if response.compact_revision > 0 {
-                // If the stream started one revision early, the next watch will too, so report one revision later.
-                let first = response.compact_revision
-                    + i64::from(self.must_start_early(stream.release));
+                // If the stream started one revision early, the next watch will too, so report one
+                // revision later.
+                let first =
+                    response.compact_revision + i64::from(self.must_start_early(stream.release));
                 let min_revision = if is_unfiltered { self.request.start_revision + 1 } else { 0 };
-                return Err(WatchError::Compacted { revision: first.max(min_revision).cast_unsigned() });
+                return Err(WatchError::Compacted {
+                    revision: first.max(min_revision).cast_unsigned(),
+                });
             }
             if response.canceled {
                 let status = status_of_cancel_reason(&response.cancel_reason);
-                // Open a new stream, which logs in again, or reports that the user has lost the permission.
+                // Open a new stream, which logs in again, or reports that the user has lost the
+                // permission.
                 if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
                     return Ok(());
                 }
@@ -489,7 +566,10 @@ impl WatchReader {
 
             if let (Some(lag_check), Some(revision)) = (&mut lag_check, whole_revision) {
                 let limit = self.client.pool.options().timeout;
-                if !lag_check.check_after_response(&stream.member, &self.request.key, revision, limit).await {
+                if !lag_check
+                    .check_after_response(&stream.member, &self.request.key, revision, limit)
+                    .await
+                {
                     break;
                 }
             }
@@ -497,7 +577,8 @@ impl WatchReader {
         Ok(())
     }
 
-    /// Advances the start revision past `response`, and returns its events that the caller has asked for and not received yet.
+    /// Advances the start revision past `response`, and returns its events that the caller has
+    /// asked for and not received yet.
     fn advance(
         &mut self,
         response: WatchResponse,
@@ -508,7 +589,8 @@ impl WatchReader {
         let progress = header.unwrap_or_default().revision;
         let has_events = !events.is_empty();
         let seen_revision = match events.last() {
-            // These events precede the requested start, because the stream was started early as a workaround for etcd.
+            // These events precede the requested start, because the stream was started early as a
+            // workaround for etcd.
             Some(last) if last.revision().cast_signed() < start => return Ok(None),
             // A fragment leaves its last revision incomplete.
             Some(last) if fragment => last.revision().cast_signed() - 1,
@@ -538,12 +620,14 @@ impl WatchReader {
             }
         }
 
-        // Return the part even if all its events were filtered out, because it may complete a revision whose first events are buffered.
+        // Return the part even if all its events were filtered out, because it may complete a
+        // revision whose first events are buffered.
         Ok(has_events.then_some(part))
     }
 }
 
-/// Makes a linearizable read on `member`, and returns its header. Success shows that the member reaches a quorum and has applied all committed entries.
+/// Makes a linearizable read on `member`, and returns its header. Success shows that the member
+/// reaches a quorum and has applied all committed entries.
 async fn probe(member: &CallAttempt, key: Bytes) -> Result<ResponseHeader, Status> {
     let request = RangeRequest::new(key).count_only();
     let mut client = etcd_kv_client(member.channel.clone());

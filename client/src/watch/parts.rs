@@ -1,6 +1,10 @@
-//! Splits the events of a large revision into parts of bounded size, and removes the duplicates after a reconnect.
+//! Splits the events of a large revision into parts of bounded size, and removes the duplicates
+//! after a reconnect.
 //!
-//! Decoded events take five times the memory of their encoded message, so a long message is decoded one part at a time. mökv also sends a large revision in several fragments. A stream can then break in the middle of a revision, and the next stream repeats the first events of that revision.
+//! Decoded events take five times the memory of their encoded message, so a long message is decoded
+//! one part at a time. mökv also sends a large revision in several fragments. A stream can then
+//! break in the middle of a revision, and the next stream repeats the first events of that
+//! revision.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -15,7 +19,7 @@ use tonic_prost::ProstEncoder;
 
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
-use crate::request::{MAX_RESPONSE_BYTES, CallAttempt};
+use crate::request::{CallAttempt, MAX_RESPONSE_BYTES};
 
 /// The target size of a part, in encoded bytes. A part ends with the event that reaches this size.
 pub(super) const PART_BYTES: usize = 256 << 10;
@@ -38,7 +42,10 @@ pub(super) async fn open(
     client.ready().await.map_err(|_| Status::unavailable("the connection has ended"))?;
 
     let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-    Ok(client.streaming(member.stream_request(requests), path, RawResponseCodec).await?.into_inner())
+    Ok(client
+        .streaming(member.stream_request(requests), path, RawResponseCodec)
+        .await?
+        .into_inner())
 }
 
 /// A gRPC codec that encodes watch requests, but leaves the responses as bytes.
@@ -76,7 +83,8 @@ pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
 #[derive(Default)]
 pub(super) struct EncodedResponse {
     bytes: Bytes,
-    /// True if the server marked the response as a fragment. It is remembered here, because that field is encoded before the events, so only the first part has it.
+    /// True if the server marked the response as a fragment. It is remembered here, because that
+    /// field is encoded before the events, so only the first part has it.
     is_fragment: bool,
 }
 
@@ -89,7 +97,9 @@ impl EncodedResponse {
         self.bytes.is_empty()
     }
 
-    /// Decodes and removes about `PART_BYTES` of the response. The result is marked as a fragment if more follows, as if the server had split the response. This works because any sequence of whole protobuf fields is a valid message.
+    /// Decodes and removes about `PART_BYTES` of the response. The result is marked as a fragment
+    /// if more follows, as if the server had split the response. This works because any sequence of
+    /// whole protobuf fields is a valid message.
     pub(super) fn decode_next_part(&mut self) -> Result<WatchResponse, Status> {
         let mut bytes = std::mem::take(&mut self.bytes);
         if bytes.len() > PART_BYTES {
@@ -102,7 +112,8 @@ impl EncodedResponse {
                     .map_err(|error| Status::internal(error.to_string()))?;
             }
 
-            // Keep only a rest that has bytes. Even an empty slice would keep the buffer of the whole message in memory.
+            // Keep only a rest that has bytes. Even an empty slice would keep the buffer of the
+            // whole message in memory.
             if !rest.is_empty() {
                 self.bytes = bytes.split_off(bytes.len() - rest.len());
             }
@@ -114,7 +125,9 @@ impl EncodedResponse {
     }
 }
 
-/// Removes the events that a new stream repeats, after the previous stream broke in the middle of a revision. That works by counting, because all members send the events of a revision in the same order.
+/// Removes the events that a new stream repeats, after the previous stream broke in the middle of a
+/// revision. That works by counting, because all members send the events of a revision in the same
+/// order.
 #[derive(Default)]
 pub(super) struct DuplicateFilter {
     /// The events of the incomplete revision that the caller has already got.
@@ -140,13 +153,17 @@ impl DuplicateFilter {
         }
     }
 
-    /// Removes from `part` the events that the caller has already got. Returns false if the stream has other events in their place: a compaction has dropped the deletes of that revision, or the cluster was rolled back.
+    /// Removes from `part` the events that the caller has already got. Returns false if the stream
+    /// has other events in their place: a compaction has dropped the deletes of that revision, or
+    /// the cluster was rolled back.
     pub(super) fn remove_duplicates(&mut self, part: &mut EventBatch) -> bool {
-        let repeated = (self.delivered.event_count - self.received.event_count).min(part.events.len());
+        let repeated =
+            (self.delivered.event_count - self.received.event_count).min(part.events.len());
         part.events.drain(..repeated).for_each(|event| self.received.add(&event));
         if self.received != self.delivered {
             // A mismatch is acceptable only while more of the repeated events can still follow.
-            let is_revision_over = part.ends_revision || self.received.revision > self.delivered.revision;
+            let is_revision_over =
+                part.ends_revision || self.received.revision > self.delivered.revision;
             return !is_revision_over && self.received.event_count < self.delivered.event_count;
         }
 
@@ -167,7 +184,8 @@ impl RevisionPrefix {
         }
 
         let mut hasher = DefaultHasher::new();
-        // The hash includes whether the event has a previous value. After a compaction at this revision, a member no longer has those, and the mismatch must be detected.
+        // The hash includes whether the event has a previous value. After a compaction at this
+        // revision, a member no longer has those, and the mismatch must be detected.
         let lengths = (event.value().map(|value| value.len()), event.prev_kv.is_some());
         (self.digest, event.key(), lengths).hash(&mut hasher);
         self.digest = hasher.finish();

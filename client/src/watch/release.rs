@@ -1,6 +1,7 @@
 //! Determines which of etcd's known watch bugs a member has, from its version.
 //!
-//! The bugs were fixed in the order of this table. So a release that has one bug also has all bugs below it.
+//! The bugs were fixed in the order of this table. So a release that has one bug also has all bugs
+//! below it.
 //!
 //! | bug | fixed in | workaround |
 //! |---|---|---|
@@ -17,7 +18,8 @@ use crate::proto::etcdserverpb::{RangeRequest, StatusRequest};
 use crate::reason::ErrorReason;
 use crate::request::{CallAttempt, etcd_kv_client};
 
-/// A member's release, classified by the earliest-fixed watch bug that it still has. It also has the bugs of all later variants.
+/// A member's release, classified by the earliest-fixed watch bug that it still has. It also has
+/// the bugs of all later variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EtcdRelease {
     /// A proxy hides the version of this etcd, so it may have any bug.
@@ -38,7 +40,8 @@ impl EtcdRelease {
         let request = member.request(StatusRequest {});
         match MaintenanceClient::new(member.channel.clone()).status(request).await {
             Ok(status) => Ok(EtcdRelease::from_version(&status.get_ref().version)),
-            // The affected releases of 3.4 and 3.5 return their status to any user, so a member that denies it has all fixes.
+            // The affected releases of 3.4 and 3.5 return their status to any user, so a member
+            // that denies it has all fixes.
             Err(status) if ErrorReason::of(&status) == Some(ErrorReason::PermissionDenied) => {
                 Ok(EtcdRelease::Fixed)
             }
@@ -51,11 +54,14 @@ impl EtcdRelease {
         }
     }
 
-    /// Distinguishes mökv from etcd behind a proxy that blocks the `Status` call. Both reject a read of an empty key, but only mökv's error has a reason code.
+    /// Distinguishes mökv from etcd behind a proxy that blocks the `Status` call. Both reject a
+    /// read of an empty key, but only mökv's error has a reason code.
     async fn detect_behind_proxy(member: &CallAttempt) -> EtcdRelease {
         let request = member.request(RangeRequest::default());
         match etcd_kv_client(member.channel.clone()).range(request).await {
-            Err(status) if !StatusDetails::decode(status.details()).reason.is_empty() => EtcdRelease::Fixed,
+            Err(status) if !StatusDetails::decode(status.details()).reason.is_empty() => {
+                EtcdRelease::Fixed
+            }
             _ => EtcdRelease::Unknown,
         }
     }

@@ -1,6 +1,10 @@
-//! Detects that a cluster was rolled back to an earlier state but has kept its id. That happens when it restarts from a copy of its data directories, or after a restore of etcd.
+//! Detects that a cluster was rolled back to an earlier state but has kept its id. That happens
+//! when it restarts from a copy of its data directories, or after a restore of etcd.
 //!
-//! Such a cluster is at a lower revision than the watch has already seen. If new writes have overtaken that revision, the cluster's history lacks the last put or delete that the watch has delivered. So a rollback goes undetected only if it has undone neither of these changes, or their revisions are compacted.
+//! Such a cluster is at a lower revision than the watch has already seen. If new writes have
+//! overtaken that revision, the cluster's history lacks the last put or delete that the watch has
+//! delivered. So a rollback goes undetected only if it has undone neither of these changes, or
+//! their revisions are compacted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -13,10 +17,12 @@ use crate::proto::mvccpb::{Event, KeyValue};
 use crate::reason::ErrorReason;
 use crate::request::{CallAttempt, etcd_kv_client};
 
-/// The longest value that is kept for the comparison. For a longer value, only the revisions are compared.
+/// The longest value that is kept for the comparison. For a longer value, only the revisions are
+/// compared.
 const MAX_VALUE_BYTES: usize = 4 << 10;
 
-/// The highest revision, the last put and the last delete that a watch has seen. A new stream is checked against them.
+/// The highest revision, the last put and the last delete that a watch has seen. A new stream is
+/// checked against them.
 #[derive(Default)]
 pub(super) struct RollbackDetector {
     /// The highest revision that is known to exist.
@@ -26,7 +32,8 @@ pub(super) struct RollbackDetector {
 }
 
 impl RollbackDetector {
-    /// Creates a detector for a caller that has listed keys at `revision`. `newest` is the most recently written of those keys.
+    /// Creates a detector for a caller that has listed keys at `revision`. `newest` is the most
+    /// recently written of those keys.
     pub(super) fn of_list(revision: u64, newest: Option<&KeyValue>) -> RollbackDetector {
         let revision = Arc::new(revision.cast_signed().into());
         RollbackDetector { revision, last_put: newest.map(copy_for_comparison), last_delete: None }
@@ -47,7 +54,8 @@ impl RollbackDetector {
         *last = event.kv.as_ref().map(copy_for_comparison);
     }
 
-    /// Returns false if the history of `member` lacks something that the watch has seen. `revision` is the member's current revision, from a linearizable read.
+    /// Returns false if the history of `member` lacks something that the watch has seen. `revision`
+    /// is the member's current revision, from a linearizable read.
     pub(super) async fn matches_history_of(
         &self,
         member: &CallAttempt,
@@ -59,16 +67,21 @@ impl RollbackDetector {
     }
 }
 
-/// Reads the key of `change` at the revision of that change. Returns false if the result contradicts it.
-async fn may_have_change(member: &CallAttempt, change: Option<&KeyValue>, is_put: bool) -> Result<bool, Status> {
+/// Reads the key of `change` at the revision of that change. Returns false if the result
+/// contradicts it.
+async fn may_have_change(
+    member: &CallAttempt,
+    change: Option<&KeyValue>,
+    is_put: bool,
+) -> Result<bool, Status> {
     let Some(change) = change else { return Ok(true) };
     let read = RangeRequest::new(change.key.clone()).at_revision(change.revision());
     let read = member.request(RangeRequest { keys_only: change.value.is_empty(), ..read });
     match etcd_kv_client(member.channel.clone()).range(read).await {
-        Ok(response) => {
-            Ok(response.get_ref().kvs.first().map(copy_for_comparison).as_ref() == is_put.then_some(change))
-        }
-        // The revision is compacted, so it cannot be checked. `etcd grpc-proxy` drops the code of that error and keeps only its text.
+        Ok(response) => Ok(response.get_ref().kvs.first().map(copy_for_comparison).as_ref()
+            == is_put.then_some(change)),
+        // The revision is compacted, so it cannot be checked. `etcd grpc-proxy` drops the code of
+        // that error and keeps only its text.
         Err(status)
             if status.code() == Code::OutOfRange
                 || ErrorReason::of(&status) == Some(ErrorReason::Compacted) =>
@@ -79,7 +92,8 @@ async fn may_have_change(member: &CallAttempt, change: Option<&KeyValue>, is_put
     }
 }
 
-/// Copies the fields that the comparison needs. A shallow clone would keep the buffer of the whole response in memory.
+/// Copies the fields that the comparison needs. A shallow clone would keep the buffer of the whole
+/// response in memory.
 fn copy_for_comparison(pair: &KeyValue) -> KeyValue {
     let value = if pair.value.len() <= MAX_VALUE_BYTES { &pair.value[..] } else { &[] };
     let [key, value] = [&pair.key[..], value].map(Bytes::copy_from_slice);

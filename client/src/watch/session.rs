@@ -23,9 +23,12 @@ use crate::request::CallAttempt;
 
 /// The time without a response after which a member is probed.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of probes that may succeed on other members, as behind a proxy, while the stream itself reports no progress. After that, the stream is abandoned. The limit doubles with each abandoned stream, because a healthy member that is busy with a large revision looks the same.
+/// The number of probes that may succeed on other members, as behind a proxy, while the stream
+/// itself reports no progress. After that, the stream is abandoned. The limit doubles with each
+/// abandoned stream, because a healthy member that is busy with a large revision looks the same.
 pub(super) const MAX_STALLED_PROBES: u32 = 2;
-/// The interval at which a history repeats its progress request. etcd drops such a request while the watch is still behind, and serves lagging watches at this same interval.
+/// The interval at which a history repeats its progress request. etcd drops such a request while
+/// the watch is still behind, and serves lagging watches at this same interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 const PROGRESS_REQUEST: WatchRequest =
@@ -56,22 +59,31 @@ pub(super) enum HistoryEnd {
     Never,
     /// The history ends with the response to a progress request.
     Progress,
-    /// The history ends with an event of the last revision. For that, the stream watches all keys: see [`history`](super::history).
+    /// The history ends with an event of the last revision. For that, the stream watches all keys:
+    /// see [`history`](super::history).
     LastEvent,
-    /// The history of a single key ends with the put at this revision, which set the key's current value.
+    /// The history of a single key ends with the put at this revision, which set the key's current
+    /// value.
     LastPut(i64),
     /// The history ends once extra watches show that an old etcd has no more events for it.
     Sentinel(ProgressSentinel),
 }
 
 impl HistoryEnd {
-    /// Returns a request that makes a quiet but healthy stream respond. `is_other_member` is true if the probe was served by another member, and so says nothing about the stream's member.
-    fn liveness_request(&self, release: EtcdRelease, is_other_member: bool) -> Option<WatchRequest> {
+    /// Returns a request that makes a quiet but healthy stream respond. `is_other_member` is true
+    /// if the probe was served by another member, and so says nothing about the stream's member.
+    fn liveness_request(
+        &self,
+        release: EtcdRelease,
+        is_other_member: bool,
+    ) -> Option<WatchRequest> {
         match self {
             HistoryEnd::Never | HistoryEnd::Progress if !release.sends_progress_early() => {
                 Some(PROGRESS_REQUEST)
             }
-            // This release may send progress too early, so create a watch of an empty range instead. The server's rejection shows that the stream is alive, without claiming any progress.
+            // This release may send progress too early, so create a watch of an empty range
+            // instead. The server's rejection shows that the stream is alive, without claiming any
+            // progress.
             HistoryEnd::Never if is_other_member => {
                 let empty = WatchCreateRequest::new(Keys::between([1], [1]));
                 Some(WatchRequest { request_union: Some(RequestUnion::CreateRequest(empty)) })
@@ -80,7 +92,9 @@ impl HistoryEnd {
         }
     }
 
-    /// Returns whether the stream has skipped the put at which its history should end. `etcd grpc-proxy` does that when it merges a watch that is still catching up into another client's watch.
+    /// Returns whether the stream has skipped the put at which its history should end.
+    /// `etcd grpc-proxy` does that when it merges a watch that is still catching up into another
+    /// client's watch.
     pub(super) fn is_skipped_by(&self, response: &WatchResponse) -> bool {
         let HistoryEnd::LastPut(put) = self else { return false };
         response.events.first().is_some_and(|event| event.revision().cast_signed() > *put)
@@ -99,9 +113,12 @@ impl WatchSession {
         }
         let start_revision = request.start_revision;
 
-        // Do not request fragments from etcd for a range. It measures a fragment again after each event that it adds, which takes 20 s for 2 MB of deletes. For a single key that is harmless, because it sends at most 1,000 events at a time.
+        // Do not request fragments from etcd for a range. It measures a fragment again after each
+        // event that it adds, which takes 20 s for 2 MB of deletes. For a single key that is
+        // harmless, because it sends at most 1,000 events at a time.
         request.fragment = member.is_mokv() || request.range_end.is_empty();
-        // Where a requested progress can overtake events, use periodic notifications instead. They stay in order with the events on every release.
+        // Where a requested progress can overtake events, use periodic notifications instead. They
+        // stay in order with the events on every release.
         request.progress_notify |= release.sends_progress_early();
 
         let (requests, receiver) = mpsc::channel(1);
@@ -109,7 +126,9 @@ impl WatchSession {
         requests.try_send(WatchRequest { request_union }).expect("the channel is empty");
         let mut responses = parts::open(&member, ReceiverStream::new(receiver)).await?;
         match responses.message().await?.map(parts::decode::<WatchResponse>).transpose()? {
-            Some(response) if response.canceled => Err(status_of_cancel_reason(&response.cancel_reason)),
+            Some(response) if response.canceled => {
+                Err(status_of_cancel_reason(&response.cancel_reason))
+            }
             Some(created) => Ok(WatchSession {
                 member,
                 release,
@@ -127,7 +146,8 @@ impl WatchSession {
         }
     }
 
-    /// Turns this session into a history with the given end, and sends the first request that this end needs.
+    /// Turns this session into a history with the given end, and sends the first request that this
+    /// end needs.
     pub(super) fn with_history_end(self, history_end: HistoryEnd) -> WatchSession {
         let session = WatchSession { history_end, ..self };
         let first_request = match &session.history_end {
@@ -139,7 +159,8 @@ impl WatchSession {
         session
     }
 
-    /// Returns the next response, or the next part of a large one. Returns `None` if the stream has ended or hangs, or if a probe does not succeed within `limit`.
+    /// Returns the next response, or the next part of a large one. Returns `None` if the stream has
+    /// ended or hangs, or if a probe does not succeed within `limit`.
     pub(super) async fn next(
         &mut self,
         key: &Bytes,
@@ -157,7 +178,8 @@ impl WatchSession {
 
             let response = match &mut self.history_end {
                 HistoryEnd::Sentinel(sentinel) => sentinel.translate(response, &self.requests),
-                // This is the server's rejection of the empty range that `liveness_request` has requested. It only shows that the stream is alive.
+                // This is the server's rejection of the empty range that `liveness_request` has
+                // requested. It only shows that the stream is alive.
                 _ if response.created => Some(WatchResponse::default()),
                 _ => Some(response),
             };
@@ -167,7 +189,8 @@ impl WatchSession {
         }
     }
 
-    /// Waits for the next encoded response, and probes the member while the stream is quiet. Returns `None` if the stream should be abandoned.
+    /// Waits for the next encoded response, and probes the member while the stream is quiet.
+    /// Returns `None` if the stream should be abandoned.
     async fn receive(
         &mut self,
         key: &Bytes,
@@ -175,21 +198,27 @@ impl WatchSession {
         max_stalled_probes: &mut u32,
     ) -> Result<Option<Bytes>, WatchError> {
         let failed_probe = async {
-            // Probe only while no bytes arrive. A large response may take long on a slow link, and the probe's response would be queued behind it.
+            // Probe only while no bytes arrive. A large response may take long on a slow link, and
+            // the probe's response would be queued behind it.
             let transfer = &self.member.channel.transfer;
             let mut stalled_probes = 0;
             while stalled_probes <= *max_stalled_probes {
                 transfer.with_idle_timeout(PROBE_INTERVAL, pending::<()>()).await;
-                let prober = CallAttempt { channel: self.member.channel.separate(), ..self.member.clone() };
-                let probe_result = transfer.with_idle_timeout(limit, probe(&prober, key.clone())).await;
+                let prober =
+                    CallAttempt { channel: self.member.channel.separate(), ..self.member.clone() };
+                let probe_result =
+                    transfer.with_idle_timeout(limit, probe(&prober, key.clone())).await;
                 let Some(Ok(header)) = probe_result else { return };
 
                 let is_other_member = header.member_id != self.member_id;
-                if let Some(request) = self.history_end.liveness_request(self.release, is_other_member) {
+                if let Some(request) =
+                    self.history_end.liveness_request(self.release, is_other_member)
+                {
                     let _ = self.requests.try_send(request);
                 }
 
-                // A watch that starts at a future revision reports no progress, even if it is healthy.
+                // A watch that starts at a future revision reports no progress, even if it is
+                // healthy.
                 let expects_progress = header.revision >= self.start_revision;
                 // `etcd grpc-proxy` can lose a watch of one key, while the member is healthy.
                 let may_be_lost = matches!(self.history_end, HistoryEnd::LastPut(_));
@@ -218,7 +247,8 @@ impl WatchSession {
 
         message.or_else(|status| {
             let failure = AttemptFailure::from_status(&self.member.addr, &status);
-            // A revision that is too large for one message is too large on every member, so end the watch instead of moving it.
+            // A revision that is too large for one message is too large on every member, so end the
+            // watch instead of moving it.
             let is_too_large = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
             match is_too_large && !failure.allows_retry(CallKind::Read) {
                 true => Err(WatchError::Refused(failure.into_error(CallKind::Read))),

@@ -1,4 +1,5 @@
-//! Tests watches in three situations: a proxy that routes probes to any member, streams that break within a revision, and compactions.
+//! Tests watches in three situations: a proxy that routes probes to any member, streams that break
+//! within a revision, and compactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -77,7 +78,10 @@ fn deletes(text: &str) -> Vec<Event> {
     text.split_whitespace().map(delete).collect()
 }
 
-/// Returns a client of a fake member that serves these streams. Each has its expected start revision, and its responses, separated by `|`. A trailing `+` marks a fragment, and `<3` ends the watch as compacted at 3. All streams but the last break after their responses. Revisions before [`COMPACTED`] cannot be read.
+/// Returns a client of a fake member that serves these streams. Each has its expected start
+/// revision, and its responses, separated by `|`. A trailing `+` marks a fragment, and `<3` ends
+/// the watch as compacted at 3. All streams but the last break after their responses. Revisions
+/// before [`COMPACTED`] cannot be read.
 async fn scripted(streams: &[(i64, &str)]) -> Client {
     let response = |text: &str| match text.strip_prefix('<') {
         Some(first) => WatchResponse { compact_revision: first.parse().unwrap(), ..<_>::default() },
@@ -139,7 +143,8 @@ async fn scripted(streams: &[(i64, &str)]) -> Client {
     Client::new([addr.await], Options { timeout, try_timeout: timeout, ..<_>::default() }).unwrap()
 }
 
-/// Reads a history from revision 2 to 5, whole or in parts. Returns its batches, and the error that ends it.
+/// Reads a history from revision 2 to 5, whole or in parts. Returns its batches, and the error that
+/// ends it.
 async fn read(streams: &[(i64, &str)], in_parts: bool) -> (Vec<Vec<Event>>, Option<WatchError>) {
     let request = WatchCreateRequest::new(Keys::all()).start_revision(2);
     let mut history = scripted(streams).await.history(request).await.unwrap();
@@ -156,7 +161,8 @@ async fn read(streams: &[(i64, &str)], in_parts: bool) -> (Vec<Vec<Event>>, Opti
 async fn a_stream_that_breaks_within_a_revision_repeats_and_loses_nothing() {
     let streams = [
         (2, "2a 3a+|3b 3c+"),
-        // The next streams split the revision differently, and break both before and after the events that were already delivered.
+        // The next streams split the revision differently, and break both before and after the
+        // events that were already delivered.
         (3, "3a+"),
         (3, "3a 3b+|3c 3d+"),
         (3, "3a 3b 3c 3d|4a+"),

@@ -1,4 +1,5 @@
-//! Replaces the crate `crc32fast` in the fuzz targets: every checksum is 0. With real checksums, nearly all inputs would be rejected before they reach a decoder.
+//! Replaces the crate `crc32fast` in the fuzz targets: every checksum is 0. With real checksums,
+//! nearly all inputs would be rejected before they reach a decoder.
 
 /// Returns 0.
 #[must_use]

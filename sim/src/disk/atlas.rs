@@ -1,41 +1,62 @@
-//! The fault atlas decides which servers may lose data, so that an intact copy of all acknowledged data remains. A server is *faulty* if its data is corrupt or lost, and *intact* otherwise.
+//! The fault atlas decides which servers may lose data, so that an intact copy of all acknowledged
+//! data remains. A server is *faulty* if its data is corrupt or lost, and *intact* otherwise.
 //!
 //! # The rule
-//! In every configuration that some server may still act under, the intact voters are a majority of `voters`, and of `outgoing` if it is not empty.
+//! In every configuration that some server may still act under, the intact voters are a majority of
+//! `voters`, and of `outgoing` if it is not empty.
 //!
 //! # Why it is sufficient
-//! Acknowledged data was durable on a majority of the voters in force (of both halves of a joint configuration), and any two majorities of one set share a server. So every majority of intact voters includes a server that holds the entry. The intact voters can elect a leader on their own, and by the election restriction (Raft §5.4.1) that leader holds every committed entry. The next configuration takes effect only through a later entry of the same log (Raft §6), so the earlier entries are committed on its majorities too.
+//! Acknowledged data was durable on a majority of the voters in force (of both halves of a joint
+//! configuration), and any two majorities of one set share a server. So every majority of intact
+//! voters includes a server that holds the entry. The intact voters can elect a leader on their
+//! own, and by the election restriction (Raft §5.4.1) that leader holds every committed entry. The
+//! next configuration takes effect only through a later entry of the same log (Raft §6), so the
+//! earlier entries are committed on its majorities too.
 //!
 //! # Why it is necessary
-//! A server detects corruption during recovery. It quarantines its data and returns under another id as a learner, so the old id never votes again. More corruption than the rule allows would therefore not expose a wrong value. It would only leave a cluster that can never elect a leader, and such a run proves nothing. For the same reason, a wiped server counts as faulty, whatever its disk held.
+//! A server detects corruption during recovery. It quarantines its data and returns under another
+//! id as a learner, so the old id never votes again. More corruption than the rule allows would
+//! therefore not expose a wrong value. It would only leave a cluster that can never elect a leader,
+//! and such a run proves nothing. For the same reason, a wiped server counts as faulty, whatever
+//! its disk held.
 //!
-//! A leader may still promote a faulty learner that had just caught up, so the rule counts faulty learners as voters. A voter whose id is on no disk counts as faulty too (`SimWorld::may_lose_data`).
+//! A leader may still promote a faulty learner that had just caught up, so the rule counts faulty
+//! learners as voters. A voter whose id is on no disk counts as faulty too
+//! (`SimWorld::may_lose_data`).
 //!
-//! A server that is only down counts as intact, because it returns with all acknowledged data. If the cluster removes dead voters automatically, it may return too late. The faulty voters must then be a minority even of the smallest set of voters that those removals may leave.
+//! A server that is only down counts as intact, because it returns with all acknowledged data. If
+//! the cluster removes dead voters automatically, it may return too late. The faulty voters must
+//! then be a minority even of the smallest set of voters that those removals may leave.
 //!
 //! # Which configurations
-//! The rule applies to the newest committed configuration, and to every later one in any log. An uncommitted configuration may be rolled back with its entry, and then the previous one is in force again.
+//! The rule applies to the newest committed configuration, and to every later one in any log. An
+//! uncommitted configuration may be rolled back with its entry, and then the previous one is in
+//! force again.
 
 use std::collections::BTreeSet;
 
 use mokv::types::{Configuration, NodeId};
 
-/// Tracks the servers whose data is corrupt or lost, and decides whether one more server may lose its data.
+/// Tracks the servers whose data is corrupt or lost, and decides whether one more server may lose
+/// its data.
 #[derive(Clone, Debug, Default)]
 pub struct FaultAtlas {
     faulty: BTreeSet<NodeId>,
-    /// The number of voters that the automatic removal of dead voters must leave. `None` if that removal is disabled.
+    /// The number of voters that the automatic removal of dead voters must leave. `None` if that
+    /// removal is disabled.
     voter_floor: Option<usize>,
 }
 
 impl FaultAtlas {
-    /// Creates an atlas without faulty servers. `voter_floor` is the number of voters that the automatic removal of dead voters must leave, or `None` if that removal is disabled.
+    /// Creates an atlas without faulty servers. `voter_floor` is the number of voters that the
+    /// automatic removal of dead voters must leave, or `None` if that removal is disabled.
     #[must_use]
     pub fn new(voter_floor: Option<usize>) -> FaultAtlas {
         FaultAtlas { faulty: BTreeSet::new(), voter_floor }
     }
 
-    /// Returns whether `node` may lose its data too, so that each of `configurations` still has a majority of intact voters.
+    /// Returns whether `node` may lose its data too, so that each of `configurations` still has a
+    /// majority of intact voters.
     pub fn permits<'a>(
         &self,
         configurations: impl IntoIterator<Item = &'a Configuration>,
@@ -49,7 +70,9 @@ impl FaultAtlas {
         })
     }
 
-    /// Returns whether the faulty servers are a minority of `voters`, counting the faulty learners as voters. They must also be a minority of the fewest voters that the removal of dead voters may leave. An empty set needs no majority.
+    /// Returns whether the faulty servers are a minority of `voters`, counting the faulty learners
+    /// as voters. They must also be a minority of the fewest voters that the removal of dead voters
+    /// may leave. An empty set needs no majority.
     fn majority_remains(
         &self,
         voters: &BTreeSet<NodeId>,
@@ -72,7 +95,8 @@ impl FaultAtlas {
         self.faulty.insert(node);
     }
 
-    /// Stops counting a server as faulty, because no configuration contains it any more or its recovery succeeded.
+    /// Stops counting a server as faulty, because no configuration contains it any more or its
+    /// recovery succeeded.
     pub fn clear_faulty(&mut self, node: NodeId) {
         self.faulty.remove(&node);
     }

@@ -1,6 +1,7 @@
-//! Injects silent corruption into the durable bytes of a simulated disk, and defines the result that recovery must then give.
-//! (Bairavasundaram et al., "An Analysis of Data Corruption in the Storage Stack", FAST 2008;
-//! Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018.)
+//! Injects silent corruption into the durable bytes of a simulated disk, and defines the result
+//! that recovery must then give. (Bairavasundaram et al., "An Analysis of Data Corruption in the
+//! Storage Stack", FAST 2008; Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
+//! Storage", FAST 2018.)
 //!
 //! ```text
 //!                     | covered block | segment's | one copy of   | newest
@@ -17,7 +18,9 @@
 //!  bit rot in the end mark, or its loss         repair
 //! ```
 //!
-//! A misdirected write may land on a segment's header; its own block is then lost as well. Recovery reads only the header of a snapshot. Corruption of the rest is detected when the snapshot is loaded.
+//! A misdirected write may land on a segment's header; its own block is then lost as well. Recovery
+//! reads only the header of a snapshot. Corruption of the rest is detected when the snapshot is
+//! loaded.
 //!
 //! # Excluded corruption
 //! The simulator injects only corruption that recovery can detect from the remaining bytes:
@@ -34,7 +37,9 @@
 use super::SimDisk;
 use super::ledger::{LedgerBlock, live_segments};
 use mokv::prng::Prng;
-use mokv::storage::{BLOCK_BYTES, DiskReader, FileName, ReplacedWrite, SegmentId, DurableStorage, read_snapshot};
+use mokv::storage::{
+    BLOCK_BYTES, DiskReader, DurableStorage, FileName, ReplacedWrite, SegmentId, read_snapshot,
+};
 
 /// The length of a segment's header: the bytes that its checksum covers, and the checksum.
 const SEGMENT_HEADER_BYTES: u64 = 48;
@@ -67,9 +72,11 @@ pub enum DiskCorruptionKind {
 pub enum ExpectedRecovery {
     /// Recovery returns all data from the intact copy, and its repairs rewrite the corrupt copy.
     Repair,
-    /// Recovery may return either an error or all data, because another file may have the contents of the lost file.
+    /// Recovery may return either an error or all data, because another file may have the contents
+    /// of the lost file.
     Either,
-    /// Recovery, or loading the snapshot, returns an error. The server then requests to heal, which copies the data from the other members.
+    /// Recovery, or loading the snapshot, returns an error. The server then requests to heal, which
+    /// copies the data from the other members.
     Detect,
 }
 
@@ -84,7 +91,8 @@ pub struct InjectedCorruption {
     pub offset: u64,
     /// The required result of recovery.
     pub expected: ExpectedRecovery,
-    /// True if the corruption looks like a torn write in the log alone, so that recovery needs the end mark to detect it.
+    /// True if the corruption looks like a torn write in the log alone, so that recovery needs the
+    /// end mark to detect it.
     pub needs_end_mark: bool,
 }
 
@@ -98,9 +106,13 @@ struct CorruptionTarget {
 }
 
 impl SimDisk {
-    /// Injects a corruption of this kind. Returns `None` if the disk has no position where the required result of recovery is known. The machine must be down. It must also recover before it loses power, because the later data that proves the existence of a corrupted block may not be durable yet.
+    /// Injects a corruption of this kind. Returns `None` if the disk has no position where the
+    /// required result of recovery is known. The machine must be down. It must also recover before
+    /// it loses power, because the later data that proves the existence of a corrupted block may
+    /// not be durable yet.
     ///
-    /// Until the machine runs again, at most one corruption is injected that can make recovery fail. Otherwise one corruption could hide another.
+    /// Until the machine runs again, at most one corruption is injected that can make recovery
+    /// fail. Otherwise one corruption could hide another.
     ///
     /// # Panics
     /// When ops are in flight.
@@ -124,14 +136,19 @@ impl SimDisk {
         Some(corruption)
     }
 
-    /// Flips a random bit in the files of a running process. Returns `None` if operations are in flight, or if no file is suitable.
+    /// Flips a random bit in the files of a running process. Returns `None` if operations are in
+    /// flight, or if no file is suitable.
     pub fn flip_bit_while_running(&mut self) -> Option<InjectedCorruption> {
-        let corruption = self.in_flight.is_empty().then(|| self.inject_corruption(DiskCorruptionKind::BitRot))??;
+        let corruption = self
+            .in_flight
+            .is_empty()
+            .then(|| self.inject_corruption(DiskCorruptionKind::BitRot))??;
         self.has_runtime_bit_rot = true;
         Some(corruption)
     }
 
-    /// Returns whether [`flip_bit_while_running`](SimDisk::flip_bit_while_running) has flipped a bit of this disk.
+    /// Returns whether [`flip_bit_while_running`](SimDisk::flip_bit_while_running) has flipped a
+    /// bit of this disk.
     #[must_use]
     pub fn has_runtime_bit_rot(&self) -> bool {
         self.has_runtime_bit_rot
@@ -146,7 +163,9 @@ impl SimDisk {
             && copies_agree(FileName::Identity)
             && copies_agree(FileName::HardState)
             && DurableStorage::open_with_entries(&self.bytes, segment_bytes).is_ok()
-            && self.newest_snapshot().is_none_or(|snapshot| read_snapshot(&self.bytes, snapshot, drop).is_ok())
+            && self
+                .newest_snapshot()
+                .is_none_or(|snapshot| read_snapshot(&self.bytes, snapshot, drop).is_ok())
     }
 
     /// Returns the names and the bytes of all files.
@@ -191,7 +210,8 @@ impl SimDisk {
             target_groups[2] = self.snapshot_targets();
         }
 
-        // Picks the kind of target first. A uniform choice would nearly always hit a log block, because blocks far outnumber all other targets.
+        // Picks the kind of target first. A uniform choice would nearly always hit a log block,
+        // because blocks far outnumber all other targets.
         self.prng.shuffle(&mut target_groups);
         let targets = target_groups.iter().find(|targets| !targets.is_empty())?;
         let CorruptionTarget { file, start, end, expected } = *pick(targets, &mut self.prng)?;
@@ -201,7 +221,13 @@ impl SimDisk {
         self.bytes.corrupt(file, |bytes| bytes[offset as usize] ^= 1 << bit);
 
         let needs_end_mark = self.is_last_block(file, start);
-        Some(InjectedCorruption { kind: DiskCorruptionKind::BitRot, file, offset, expected, needs_end_mark })
+        Some(InjectedCorruption {
+            kind: DiskCorruptionKind::BitRot,
+            file,
+            offset,
+            expected,
+            needs_end_mark,
+        })
     }
 
     fn lose_write(&mut self) -> Option<InjectedCorruption> {
@@ -226,7 +252,13 @@ impl SimDisk {
         let file = FileName::Segment(segment);
         let expected = ExpectedRecovery::Detect;
         self.bytes.corrupt(file, |bytes| bytes[start as usize..].fill(0));
-        Some(InjectedCorruption { kind: DiskCorruptionKind::LostEnd, file, offset: start, expected, needs_end_mark: true })
+        Some(InjectedCorruption {
+            kind: DiskCorruptionKind::LostEnd,
+            file,
+            offset: start,
+            expected,
+            needs_end_mark: true,
+        })
     }
 
     fn lose_file(&mut self) -> Option<InjectedCorruption> {
@@ -241,7 +273,9 @@ impl SimDisk {
             FileName::Identity => has_history.then_some(ExpectedRecovery::Detect),
             FileName::HardState => Some(ExpectedRecovery::Detect),
             FileName::Segment(id) if Some(*id) != newest => Some(ExpectedRecovery::Either),
-            FileName::Segment(_) => self.marked_tail_blocks().first().map(|_| ExpectedRecovery::Detect),
+            FileName::Segment(_) => {
+                self.marked_tail_blocks().first().map(|_| ExpectedRecovery::Detect)
+            }
             FileName::LogEnd => Some(ExpectedRecovery::Repair),
             FileName::Snapshot(_) => Some(ExpectedRecovery::Either),
             FileName::IdentityTemp
@@ -257,7 +291,13 @@ impl SimDisk {
 
         self.bytes.delete_durably(file);
         let needs_end_mark = Some(file) == newest.map(FileName::Segment);
-        Some(InjectedCorruption { kind: DiskCorruptionKind::LostFile, file, offset: 0, expected, needs_end_mark })
+        Some(InjectedCorruption {
+            kind: DiskCorruptionKind::LostFile,
+            file,
+            offset: 0,
+            expected,
+            needs_end_mark,
+        })
     }
 
     /// Picks a past durable write for which the result of recovery is known if the write is lost.
@@ -288,7 +328,8 @@ impl SimDisk {
         pick(&writes, &mut self.prng).cloned()
     }
 
-    /// Returns the offsets to which `write` may be misdirected: all positions in its file that no write has touched since.
+    /// Returns the offsets to which `write` may be misdirected: all positions in its file that no
+    /// write has touched since.
     fn misdirection_offsets(&self, write: &ReplacedWrite) -> Vec<u64> {
         let len_bytes = write.end() - write.offset;
         let file_bytes = self.bytes.len_bytes(write.file).expect("a write's file exists");
@@ -309,7 +350,9 @@ impl SimDisk {
 
         (0..=file_bytes.saturating_sub(len_bytes))
             .step_by(BLOCK_BYTES)
-            .filter(|offset| offset + len_bytes <= written_since.start || *offset >= written_since.end)
+            .filter(|offset| {
+                offset + len_bytes <= written_since.start || *offset >= written_since.end
+            })
             .collect()
     }
 
@@ -321,7 +364,8 @@ impl SimDisk {
     fn marked_tail_blocks(&self) -> Vec<LedgerBlock> {
         let newest = live_segments(self.bytes.files()).pop();
         let marked = self.marked_sequence().unwrap_or(0);
-        let is_marked = |block: &LedgerBlock| Some(block.segment) == newest && block.sequence <= marked;
+        let is_marked =
+            |block: &LedgerBlock| Some(block.segment) == newest && block.sequence <= marked;
         self.covered_blocks().into_iter().filter(is_marked).collect()
     }
 
@@ -332,14 +376,25 @@ impl SimDisk {
     }
 
     /// Describes the loss or misdirection of `write`, with the result that recovery must give.
-    fn write_corruption(&self, kind: DiskCorruptionKind, write: &ReplacedWrite) -> InjectedCorruption {
+    fn write_corruption(
+        &self,
+        kind: DiskCorruptionKind,
+        write: &ReplacedWrite,
+    ) -> InjectedCorruption {
         let ReplacedWrite { file, offset, start, .. } = *write;
         let is_record = matches!(file, FileName::Identity | FileName::HardState);
         let expected = if is_record { ExpectedRecovery::Repair } else { ExpectedRecovery::Detect };
-        InjectedCorruption { kind, file, offset, expected, needs_end_mark: self.is_last_block(file, start) }
+        InjectedCorruption {
+            kind,
+            file,
+            offset,
+            expected,
+            needs_end_mark: self.is_last_block(file, start),
+        }
     }
 
-    /// Returns the parts of the log in which recovery must detect corruption: the segment headers, and the blocks whose existence later data proves.
+    /// Returns the parts of the log in which recovery must detect corruption: the segment headers,
+    /// and the blocks whose existence later data proves.
     fn log_targets(&self) -> Vec<CorruptionTarget> {
         let expected = ExpectedRecovery::Detect;
         let headers = live_segments(self.bytes.files()).into_iter().map(|id| CorruptionTarget {
@@ -351,7 +406,8 @@ impl SimDisk {
         headers.chain(self.covered_blocks().iter().map(block_target)).collect()
     }
 
-    /// Returns the headers of both copies in the identity and hard state files, except in a file whose copies may differ after an interrupted update.
+    /// Returns the headers of both copies in the identity and hard state files, except in a file
+    /// whose copies may differ after an interrupted update.
     fn dual_record_targets(&self) -> Vec<CorruptionTarget> {
         let files = [FileName::Identity, FileName::HardState];
         let agreeing = files.into_iter().filter(|file| self.has_two_valid_copies(*file));
@@ -366,7 +422,8 @@ impl SimDisk {
             .collect()
     }
 
-    /// Returns whether both copies in the identity or hard state file are valid: the last update of the file completed, or the copies are equal anyway.
+    /// Returns whether both copies in the identity or hard state file are valid: the last update of
+    /// the file completed, or the copies are equal anyway.
     fn has_two_valid_copies(&self, file: FileName) -> bool {
         let copy = |offset: u64| self.bytes.read_at(file, offset, BLOCK_BYTES).unwrap_or_default();
         let first = copy(0);
@@ -405,7 +462,12 @@ impl SimDisk {
 }
 
 fn block_target(&LedgerBlock { segment, start, end, .. }: &LedgerBlock) -> CorruptionTarget {
-    CorruptionTarget { file: FileName::Segment(segment), start, end, expected: ExpectedRecovery::Detect }
+    CorruptionTarget {
+        file: FileName::Segment(segment),
+        start,
+        end,
+        expected: ExpectedRecovery::Detect,
+    }
 }
 
 fn pick<'a, T>(items: &'a [T], prng: &mut Prng) -> Option<&'a T> {

@@ -1,8 +1,12 @@
-//! Presents a simulated disk to the start-up code as a data directory with folders. The process may crash after any file operation.
+//! Presents a simulated disk to the start-up code as a data directory with folders. The process may
+//! crash after any file operation.
 //!
-//! Operations take no simulated time here. After a crash all further operations fail, and the caller kills the process.
+//! Operations take no simulated time here. After a crash all further operations fail, and the
+//! caller kills the process.
 //!
-//! The files of etcd are stubs. The database and the log each hold only the id of a backup (its `origin`), as if `etcdutl` had restored that backup. Once etcd has run, each file also ends with one byte, the number of its last entry (`world/etcd.rs`).
+//! The files of etcd are stubs. The database and the log each hold only the id of a backup (its
+//! `origin`), as if `etcdutl` had restored that backup. Once etcd has run, each file also ends with
+//! one byte, the number of its last entry (`world/etcd.rs`).
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -11,13 +15,18 @@ use super::image::{join, paths};
 use super::ledger::BlockLedger;
 use super::plan::one_in;
 use super::{SimDisk, read_error};
-use mokv::replica::lifecycle::startup::{RestoreInput, BoxedError, EtcdFiles, EtcdMember, FileOp, DataDirFiles, OUTDATED_DATABASE};
-use mokv::storage::{CrashDisk, DiskReader, DiskOp, FileName, SnapshotPart, read_metadata, salvage};
+use mokv::replica::lifecycle::startup::{
+    BoxedError, DataDirFiles, EtcdFiles, EtcdMember, FileOp, OUTDATED_DATABASE, RestoreInput,
+};
+use mokv::storage::{
+    CrashDisk, DiskOp, DiskReader, FileName, SnapshotPart, read_metadata, salvage,
+};
 use mokv::types::{ClusterId, Index, MemberEntry, Term};
 
 pub(super) const ETCD_DATABASE: &str = "member/snap/db";
 pub(super) const ETCD_LOG: &str = "member/wal/0000000000000000-0000000000000000.wal";
-/// A random crash happens within 2^8 file operations, which is about the length of the longest start-up.
+/// A random crash happens within 2^8 file operations, which is about the length of the longest
+/// start-up.
 const MAX_CRASH_OPS_LOG2: u64 = 8;
 
 /// The data directory of a simulated disk, borrowed for one call into the start-up code.
@@ -26,7 +35,8 @@ pub(crate) struct SimDataDir<'a> {
     disk: &'a mut SimDisk,
     /// The number of reads that succeed before an injected read error; `None` if no read fails.
     reads_until_error: Cell<Option<u64>>,
-    /// The random crash for this call, if one was drawn. Its countdown begins with the first operation that changes the directory.
+    /// The random crash for this call, if one was drawn. Its countdown begins with the first
+    /// operation that changes the directory.
     drawn_crash: Option<StartupCrash>,
     has_changed: bool,
     /// The crash that ended this call, if any. The caller must then kill the process.
@@ -52,7 +62,8 @@ pub(crate) struct LogTip {
     pub(crate) term: Term,
 }
 
-/// A record that an operation deleted a log segment or a snapshot. The invariant checker uses it to detect the deletion of the last copy of acknowledged data.
+/// A record that an operation deleted a log segment or a snapshot. The invariant checker uses it to
+/// detect the deletion of the last copy of acknowledged data.
 #[derive(Debug)]
 pub(crate) struct LogDeletion {
     pub(crate) path: String,
@@ -66,7 +77,8 @@ pub(crate) struct LogDeletion {
 pub(crate) struct RestoredBackup {
     pub(crate) parts: Vec<SnapshotPart>,
     pub(crate) origin: u64,
-    /// The number of members that `etcdutl` wrote into the database. `others` has all of them except this machine.
+    /// The number of members that `etcdutl` wrote into the database. `others` has all of them
+    /// except this machine.
     pub(crate) member_count: usize,
     pub(crate) others: Vec<MemberEntry>,
     /// The member id of the etcd that has run with this data, or 0 if none has.
@@ -85,7 +97,8 @@ impl RestoredBackup {
 }
 
 impl SimDisk {
-    /// Borrows the disk as a data directory. Depending on the disk's plan, one read may fail, and the process may crash during a file operation.
+    /// Borrows the disk as a data directory. Depending on the disk's plan, one read may fail, and
+    /// the process may crash during a file operation.
     pub(crate) fn dir(&mut self) -> SimDataDir<'_> {
         let prng = &mut self.prng;
         let reads_until_error = self.plan.read_error_one_in.filter(|_| prng.below(2) == 0);
@@ -94,32 +107,49 @@ impl SimDisk {
         let drawn_crash = one_in(self.plan.crash_one_in, prng).then(|| {
             let op_limit = 1 << (1 + prng.below(MAX_CRASH_OPS_LOG2));
             let loses_power = self.plan.loses_power && prng.below(2) == 0;
-            StartupCrash { ops_before_crash: prng.below(op_limit), is_torn: prng.below(2) == 0, loses_power }
+            StartupCrash {
+                ops_before_crash: prng.below(op_limit),
+                is_torn: prng.below(2) == 0,
+                loses_power,
+            }
         });
 
-        SimDataDir { disk: self, reads_until_error, drawn_crash, has_changed: false, crash: None, deletions: Vec::new() }
+        SimDataDir {
+            disk: self,
+            reads_until_error,
+            drawn_crash,
+            has_changed: false,
+            crash: None,
+            deletions: Vec::new(),
+        }
     }
 
-    /// Returns the etcd member that has run on this disk, or `None` if none has run or its files are gone.
+    /// Returns the etcd member that has run on this disk, or `None` if none has run or its files
+    /// are gone.
     pub(crate) fn stopped_etcd_member(&self) -> Option<EtcdMember> {
         let [current, outdated, log] =
             [ETCD_DATABASE, OUTDATED_DATABASE, ETCD_LOG].map(|path| self.bytes.bytes_of(path).ok());
         let database = current.or(outdated)?;
         let last_entry = log?.last()?;
-        let saved = self.restored_backups.get(&origin_in(database)).filter(|backup| backup.etcd_id != 0)?;
+        let saved =
+            self.restored_backups.get(&origin_in(database)).filter(|backup| backup.etcd_id != 0)?;
         Some(EtcdMember {
             id: saved.etcd_id,
             urls: saved.urls.clone(),
             others: saved.others.iter().filter_map(MemberEntry::overridden_addr).collect(),
             // Odd entries freeze etcd. The database has the freeze only if it is as new as the log.
-            is_frozen: current.is_some() && database.last() == Some(last_entry) && last_entry % 2 == 1,
+            is_frozen: current.is_some()
+                && database.last() == Some(last_entry)
+                && last_entry % 2 == 1,
         })
     }
 
     /// Leaves the database of etcd without keys and members, as after a start on an emptied disk.
     #[cfg(test)]
     pub(crate) fn clear_etcd_database(&mut self) {
-        self.restored_backups.values_mut().for_each(|backup| (backup.parts, backup.others) = Default::default());
+        self.restored_backups
+            .values_mut()
+            .for_each(|backup| (backup.parts, backup.others) = Default::default());
     }
 
     /// Returns a reader for one folder. No read errors are injected into it.
@@ -127,7 +157,8 @@ impl SimDisk {
         SubdirReader(&self.bytes, dir)
     }
 
-    /// Returns the cluster and the last entry of the log in a folder, counting every entry that a salvage can read.
+    /// Returns the cluster and the last entry of the log in a folder, counting every entry that a
+    /// salvage can read.
     pub(crate) fn log_tip(&self, dir: &str) -> Option<LogTip> {
         log_tip(&self.bytes, dir)
     }
@@ -162,7 +193,8 @@ impl SimDataDir<'_> {
             }
             FileOp::Put(path, bytes) => {
                 let full_bytes = bytes.len() as u64;
-                let len_bytes = if is_torn { self.disk.prng.below(full_bytes + 1) } else { full_bytes };
+                let len_bytes =
+                    if is_torn { self.disk.prng.below(full_bytes + 1) } else { full_bytes };
                 self.disk.bytes.put(path, &bytes[..len_bytes as usize])
             }
             FileOp::Rename { from, to } => {
@@ -177,13 +209,15 @@ impl SimDataDir<'_> {
         }
     }
 
-    /// Removes a file, or a folder with all its files. With `is_torn`, each of them is removed with a chance of one half.
+    /// Removes a file, or a folder with all its files. With `is_torn`, each of them is removed with
+    /// a chance of one half.
     fn remove(&mut self, path: &str, is_torn: bool) -> io::Result<()> {
         let mut removed_paths = paths(&self.disk.bytes, path);
         self.disk.forget_blocks(path);
         self.record_deletion(path, &removed_paths);
         removed_paths.retain(|_| !is_torn || self.disk.prng.below(2) == 0);
-        let results = Vec::from_iter(removed_paths.iter().rev().map(|file| self.disk.bytes.remove(file)));
+        let results =
+            Vec::from_iter(removed_paths.iter().rev().map(|file| self.disk.bytes.remove(file)));
         results.into_iter().collect()
     }
 
@@ -206,7 +240,8 @@ impl SimDataDir<'_> {
         if fits { Ok(()) } else { Err(ErrorKind::StorageFull.into()) }
     }
 
-    /// Records a [`LogDeletion`] for each log that is about to lose a segment or its newest snapshot. `removed_paths` has `path` and all paths below it.
+    /// Records a [`LogDeletion`] for each log that is about to lose a segment or its newest
+    /// snapshot. `removed_paths` has `path` and all paths below it.
     fn record_deletion(&mut self, path: &str, removed_paths: &[String]) {
         let bytes = &self.disk.bytes;
         let mut dirs = Vec::from_iter(removed_paths.iter().filter_map(|path| {
@@ -219,13 +254,15 @@ impl SimDataDir<'_> {
         }));
         dirs.dedup();
 
-        // Deleting a `replaced-` folder loses nothing while the files of the frozen etcd still have the same data.
+        // Deleting a `replaced-` folder loses nothing while the files of the frozen etcd still have
+        // the same data.
         dirs.retain(|dir| !dir.contains("replaced-") || self.disk.stopped_etcd_member().is_none());
 
         for lost in dirs.iter().filter_map(|dir| log_tip(bytes, dir)) {
             let mut durable = bytes.clone();
             durable.lose_unsynced_entries();
-            let others = paths(&durable, "").into_iter().filter(|other| !dirs.contains(&other.as_str()));
+            let others =
+                paths(&durable, "").into_iter().filter(|other| !dirs.contains(&other.as_str()));
             let kept = others.filter_map(|dir| log_tip(&durable, &dir)).collect();
             self.deletions.push(LogDeletion { path: path.to_owned(), lost, kept });
         }
@@ -233,7 +270,8 @@ impl SimDataDir<'_> {
 }
 
 impl SimDisk {
-    /// Clears the ledger of block positions if `path` is a storage file, because renaming or removing that file invalidates them.
+    /// Clears the ledger of block positions if `path` is a storage file, because renaming or
+    /// removing that file invalidates them.
     fn forget_blocks(&mut self, path: &str) {
         if path.rsplit('/').next().and_then(FileName::parse).is_some() {
             self.ledger = BlockLedger::default();
@@ -339,7 +377,8 @@ fn log_tip(disk: &CrashDisk, dir: &str) -> Option<LogTip> {
     (salvaged.last() > Index(0)).then_some(LogTip { cluster, index: salvaged.last(), term })
 }
 
-/// Returns whether a folder has a snapshot after `index` that would also survive a power loss. Recovery never reads an older snapshot, so deleting the one at `index` then loses nothing.
+/// Returns whether a folder has a snapshot after `index` that would also survive a power loss.
+/// Recovery never reads an older snapshot, so deleting the one at `index` then loses nothing.
 fn has_later_snapshot(disk: &CrashDisk, dir: &str, index: Index) -> bool {
     let mut durable = disk.clone();
     durable.lose_unsynced_entries();
@@ -350,7 +389,8 @@ fn has_later_snapshot(disk: &CrashDisk, dir: &str, index: Index) -> bool {
         .all(|disk| disk.names_in(dir).is_ok_and(|names| names.iter().any(is_later)))
 }
 
-/// Returns the backup id in the first eight bytes of a stub file of etcd, or 0 if the file is shorter.
+/// Returns the backup id in the first eight bytes of a stub file of etcd, or 0 if the file is
+/// shorter.
 fn origin_in(file: &[u8]) -> u64 {
     file.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }

@@ -1,4 +1,5 @@
-//! Changes a simulated disk as an operator does with `rm -r`, `cp -r` and `etcdutl`. These changes never fail, and are durable at once.
+//! Changes a simulated disk as an operator does with `rm -r`, `cp -r` and `etcdutl`. These changes
+//! never fail, and are durable at once.
 
 use super::dir::{ETCD_DATABASE, ETCD_LOG};
 use super::ledger::BlockLedger;
@@ -49,8 +50,8 @@ impl SimDisk {
 
     /// Writes a folder as `etcdutl snapshot restore` does.
     pub(crate) fn restore_as_etcdutl(&mut self, dir: &str, backup: RestoredBackup) {
-        let folders =
-            ["member".into(), dir.into(), join(dir, "snap"), join(dir, "wal")].map(|folder| (folder, None));
+        let folders = ["member".into(), dir.into(), join(dir, "snap"), join(dir, "wal")]
+            .map(|folder| (folder, None));
         let bytes = backup.origin.to_le_bytes().to_vec();
         let files = [ETCD_DATABASE, ETCD_LOG]
             .map(|path| (path.replacen("member", dir, 1), Some(bytes.clone())));
@@ -67,7 +68,8 @@ impl SimDisk {
         ));
     }
 
-    /// Appends `entry` to the stub log of etcd. `None` stands for the record that etcd writes at each start: it changes the file, but repeats the last entry.
+    /// Appends `entry` to the stub log of etcd. `None` stands for the record that etcd writes at
+    /// each start: it changes the file, but repeats the last entry.
     pub(crate) fn append_etcd_log(&mut self, entry: Option<u8>) {
         let mut log = self.bytes.bytes_of(ETCD_LOG).expect("etcd has run").to_vec();
         log.extend(entry.or(log.last().copied()));

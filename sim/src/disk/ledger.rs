@@ -1,13 +1,19 @@
-//! Tracks where the blocks of the write-ahead log are on a simulated disk. The ledger derives this from the disk operations alone, and not from the code in `storage` that reads them back. So the simulator has an independent answer to which corruption recovery must detect.
+//! Tracks where the blocks of the write-ahead log are on a simulated disk. The ledger derives this
+//! from the disk operations alone, and not from the code in `storage` that reads them back. So the
+//! simulator has an independent answer to which corruption recovery must detect.
 //!
-//! A block is one durable write to a segment. A write that was begun and not reported done may be whole or torn. If recovery finds it torn, the next block overwrites it, and the ledger drops it.
+//! A block is one durable write to a segment. A write that was begun and not reported done may be
+//! whole or torn. If recovery finds it torn, the next block overwrites it, and the ledger drops it.
 //!
 //! ```text
 //!  segment   | header | durable | durable | begun |   free
 //!                       covered   ^ covered only by a later durable block or a later segment
 //! ```
 //!
-//! A block is *covered* if later durable data proves that it existed: a later durable block of its segment, a later segment, whose header counts the blocks before it, or the end mark (`storage/end_mark.rs`). Only corruption of a covered block can be distinguished from a torn write: see `storage/wal/replay.rs`.
+//! A block is *covered* if later durable data proves that it existed: a later durable block of its
+//! segment, a later segment, whose header counts the blocks before it, or the end mark
+//! (`storage/end_mark.rs`). Only corruption of a covered block can be distinguished from a torn
+//! write: see `storage/wal/replay.rs`.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +39,8 @@ pub(crate) struct LedgerBlock {
 }
 
 impl BlockLedger {
-    /// Updates the block positions for an operation that has begun, and so may have reached the disk.
+    /// Updates the block positions for an operation that has begun, and so may have reached the
+    /// disk.
     pub(super) fn record_begin(&mut self, op: &DiskOp) {
         match op {
             // A write at offset 0 is the segment's header, which is not a block.
@@ -42,7 +49,8 @@ impl BlockLedger {
                 let FileName::Segment(segment) = write.file else { return };
                 let len_bytes: usize = write.parts.iter().map(bytes::Bytes::len).sum();
 
-                let mut bytes = write.parts.iter().flatten().skip(write.kept_bytes + SEQUENCE_OFFSET);
+                let mut bytes =
+                    write.parts.iter().flatten().skip(write.kept_bytes + SEQUENCE_OFFSET);
                 let sequence = u64::from_le_bytes([(); 8].map(|()| *bytes.next().unwrap_or(&0)));
                 let start = write.start();
                 let end = write.offset + len_bytes as u64;
@@ -68,13 +76,16 @@ impl BlockLedger {
         last.expect("a write was begun before it is done").is_durable = true;
     }
 
-    /// Drops the blocks of all segments that are not in `files`. Called after files were lost or deleted.
+    /// Drops the blocks of all segments that are not in `files`. Called after files were lost or
+    /// deleted.
     pub(super) fn keep_only(&mut self, files: impl Iterator<Item = FileName>) {
         let kept = segments_of(files);
         self.segments.retain(|segment, _| kept.contains(segment));
     }
 
-    /// Returns the durable blocks of the segments `live` whose existence later data proves, oldest first. The last block of the log counts only if the end mark, which has the sequence number `marked_sequence`, reaches it.
+    /// Returns the durable blocks of the segments `live` whose existence later data proves, oldest
+    /// first. The last block of the log counts only if the end mark, which has the sequence number
+    /// `marked_sequence`, reaches it.
     pub(super) fn covered(&self, live: &[SegmentId], marked_sequence: u64) -> Vec<LedgerBlock> {
         let mut covered = Vec::new();
         for segment in live {
@@ -82,7 +93,8 @@ impl BlockLedger {
             let durable = blocks.iter().filter(|block| block.is_durable).copied();
             covered.extend(durable);
         }
-        covered.pop_if(|last| Some(&last.segment) == live.last() && last.sequence > marked_sequence);
+        covered
+            .pop_if(|last| Some(&last.segment) == live.last() && last.sequence > marked_sequence);
         covered
     }
 
@@ -94,7 +106,11 @@ impl BlockLedger {
 
     /// Returns the first block of a segment, if it is known.
     pub(super) fn first_block(&self, segment: SegmentId) -> Option<LedgerBlock> {
-        self.segments.get(&segment)?.first().copied().filter(|block| block.start == BLOCK_BYTES as u64)
+        self.segments
+            .get(&segment)?
+            .first()
+            .copied()
+            .filter(|block| block.start == BLOCK_BYTES as u64)
     }
 
     /// Returns the end of the last write to a segment, if any is known.
@@ -110,7 +126,8 @@ impl BlockLedger {
     }
 }
 
-/// Returns the segments that form the log, oldest first. Segments before a gap in the numbering are left out, because their removal was already in progress.
+/// Returns the segments that form the log, oldest first. Segments before a gap in the numbering are
+/// left out, because their removal was already in progress.
 pub(super) fn live_segments(files: impl Iterator<Item = FileName>) -> Vec<SegmentId> {
     let mut segments = segments_of(files);
     segments.sort_unstable();

@@ -13,16 +13,19 @@
 //! not access the files of an op in flight. Only a crash exposes a partial op, so the partial state
 //! is drawn at the crash.
 //!
-//! The start-up code sees the same disk as a directory with folders (`dir`), and so does the operator (`image`).
+//! The start-up code sees the same disk as a directory with folders (`dir`), and so does the
+//! operator (`image`).
 //!
-//! Corruption ([`DiskCorruptionKind`]) changes durable bytes while the machine is down. While the machine runs, its disk may return errors, and single bits may flip. The [`FaultAtlas`] decides which machines may be corrupted.
+//! Corruption ([`DiskCorruptionKind`]) changes durable bytes while the machine is down. While the
+//! machine runs, its disk may return errors, and single bits may flip. The [`FaultAtlas`] decides
+//! which machines may be corrupted.
 
 mod atlas;
+mod corruption;
 mod dir;
+mod end_mark;
 mod image;
 mod ledger;
-mod corruption;
-mod end_mark;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -35,17 +38,17 @@ use bytes::Bytes;
 use thiserror::Error;
 
 pub use self::atlas::FaultAtlas;
-pub(crate) use self::dir::{StartupCrash, LogDeletion, SimDataDir, LogTip, RestoredBackup};
+pub use self::corruption::{DiskCorruptionKind, ExpectedRecovery, InjectedCorruption};
+pub(crate) use self::dir::{LogDeletion, LogTip, RestoredBackup, SimDataDir, StartupCrash};
 pub(crate) use self::image::DirImage;
-pub(crate) use self::ledger::LedgerBlock;
 use self::ledger::BlockLedger;
-pub use self::corruption::{ExpectedRecovery, InjectedCorruption, DiskCorruptionKind};
+pub(crate) use self::ledger::LedgerBlock;
 pub use self::plan::DiskPlan;
 use self::plan::one_in;
 use mokv::prng::Prng;
 use mokv::replica::DiskUse;
 use mokv::replica::lifecycle::startup::MemberDir;
-use mokv::storage::{BlockWrite, CrashDisk, DiskReader, DiskOp, FileName, SECTOR_BYTES};
+use mokv::storage::{BlockWrite, CrashDisk, DiskOp, DiskReader, FileName, SECTOR_BYTES};
 
 /// The most operations in flight: one for each disk queue of the replica, plus a margin.
 const MAX_IN_FLIGHT: usize = 8;
@@ -58,7 +61,8 @@ pub struct SimDisk {
     plan: DiskPlan,
     /// The positions of log blocks, derived from the ops only.
     ledger: BlockLedger,
-    /// The operations that were submitted and have not completed, oldest first. No two of them write to the same position.
+    /// The operations that were submitted and have not completed, oldest first. No two of them
+    /// write to the same position.
     in_flight: Vec<DiskOp>,
     is_hung: bool,
     is_full: bool,
@@ -66,21 +70,26 @@ pub struct SimDisk {
     was_full: bool,
     /// The factor by which all ops are slowed down; at least 1.
     slow_factor: u64,
-    /// True if a corruption that can make recovery fail was injected, and no operation was submitted since. No second one is injected meanwhile.
+    /// True if a corruption that can make recovery fail was injected, and no operation was
+    /// submitted since. No second one is injected meanwhile.
     has_fatal_corruption: bool,
     /// True if a bit was flipped in a file while a process ran.
     has_runtime_bit_rot: bool,
-    /// The files whose last write was interrupted or corrupted. The two copies in such an identity or hard state file may differ.
+    /// The files whose last write was interrupted or corrupted. The two copies in such an identity
+    /// or hard state file may differ.
     suspect_files: BTreeSet<FileName>,
     /// The member directory: the folder that holds the replica's files.
     member_dir: MemberDir,
-    /// True if start-up or the operator has changed the directory since a replica last ran. The next server may then use other files, so no corruption is injected.
+    /// True if start-up or the operator has changed the directory since a replica last ran. The
+    /// next server may then use other files, so no corruption is injected.
     has_offline_changes: bool,
-    /// A crash during start-up that a scripted scenario has requested. It takes precedence over a random crash.
+    /// A crash during start-up that a scripted scenario has requested. It takes precedence over a
+    /// random crash.
     pub(crate) planned_crash: Option<StartupCrash>,
     /// The backups that `etcdutl` has restored on this disk, by their `origin` hash.
     restored_backups: BTreeMap<u64, RestoredBackup>,
-    /// True if the file times show that release 0.3.0 started after the last `etcdutl` restore, and so may have ignored that restore.
+    /// True if the file times show that release 0.3.0 started after the last `etcdutl` restore, and
+    /// so may have ignored that restore.
     pub(crate) has_ignored_restore: bool,
 }
 
@@ -153,7 +162,8 @@ impl SimDisk {
         self.plan.snapshot_us = delay_us;
     }
 
-    /// Returns the disk usage as the real driver would measure it, or `None` if the plan gives the disk no size.
+    /// Returns the disk usage as the real driver would measure it, or `None` if the plan gives the
+    /// disk no size.
     #[must_use]
     pub fn usage(&self) -> Option<DiskUse> {
         let disk_bytes = self.plan.capacity_bytes.or(self.plan.nominal_bytes)?;
@@ -170,13 +180,18 @@ impl SimDisk {
         assert!(self.in_flight.len() < MAX_IN_FLIGHT, "too many ops are in flight");
         self.has_fatal_corruption = false;
         self.in_flight.push(op.clone());
-        if self.is_hung { SubmitOutcome::Hung } else { SubmitOutcome::Done { after_us: self.delay_us(op) } }
+        if self.is_hung {
+            SubmitOutcome::Hung
+        } else {
+            SubmitOutcome::Done { after_us: self.delay_us(op) }
+        }
     }
 
     /// Completes an op that is in flight.
     ///
     /// # Errors
-    /// When the disk's plan injects an error, or the disk is full. Any part of the op may then be on the disk.
+    /// When the disk's plan injects an error, or the disk is full. Any part of the op may then be
+    /// on the disk.
     ///
     /// # Panics
     /// When the op is not in flight, names a file that doesn't exist, or the disk hangs.
@@ -200,7 +215,8 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Draws the duration of an operation. The caller draws it again for each hung operation when the disk resumes.
+    /// Draws the duration of an operation. The caller draws it again for each hung operation when
+    /// the disk resumes.
     pub fn delay_us(&mut self, op: &DiskOp) -> u64 {
         self.plan.change_us(op, &mut self.prng) * self.slow_factor + self.plan.flush_us(op)
     }
@@ -221,9 +237,11 @@ impl SimDisk {
         self.bytes.read_at(file, offset, len_bytes).map(Bytes::from)
     }
 
-    /// Returns a read-only view of the disk for recovery. The disk's plan may make one of its reads fail.
+    /// Returns a read-only view of the disk for recovery. The disk's plan may make one of its reads
+    /// fail.
     pub fn view(&mut self) -> RecoveryView<'_> {
-        // Recovery makes only a few reads, so the index of the failing read is drawn once, up front.
+        // Recovery makes only a few reads, so the index of the failing read is drawn once, up
+        // front.
         let reads_until_error = self.plan.read_error_one_in.map(|odds| self.prng.below(odds));
         RecoveryView { bytes: &self.bytes, reads_until_error: Cell::new(reads_until_error) }
     }
@@ -249,7 +267,8 @@ impl SimDisk {
         self.ledger.keep_only(self.bytes.files());
     }
 
-    /// Selects the member directory of a replica that is about to start. With `is_new`, the server has a new identity, so the corruption injected into its predecessor's files is forgotten.
+    /// Selects the member directory of a replica that is about to start. With `is_new`, the server
+    /// has a new identity, so the corruption injected into its predecessor's files is forgotten.
     pub(crate) fn select_member_dir(&mut self, member_dir: MemberDir, is_new: bool) {
         self.member_dir = member_dir;
         self.bytes.set_current_dir(member_dir.relative_path());
@@ -265,7 +284,9 @@ impl SimDisk {
         self.member_dir
     }
 
-    /// Suspends or resumes the disk. While it hangs, no operation completes. After it resumes, the caller must complete each operation that was `Hung`, after a new [`delay_us`](SimDisk::delay_us).
+    /// Suspends or resumes the disk. While it hangs, no operation completes. After it resumes, the
+    /// caller must complete each operation that was `Hung`, after a new
+    /// [`delay_us`](SimDisk::delay_us).
     pub fn set_hung(&mut self, is_hung: bool) {
         self.is_hung = is_hung;
     }
@@ -281,7 +302,8 @@ impl SimDisk {
         self.slow_factor = factor.max(1);
     }
 
-    /// Makes the disk full, as if another program had used all free space, or frees that space again.
+    /// Makes the disk full, as if another program had used all free space, or frees that space
+    /// again.
     pub fn set_full(&mut self, is_full: bool) {
         self.is_full = is_full;
         self.was_full |= is_full;
@@ -434,7 +456,8 @@ fn write_prefix(write: &BlockWrite, max_bytes: usize) -> BlockWrite {
     BlockWrite { parts: vec![bytes.into()], padded_bytes, kept_bytes, ..*write }
 }
 
-/// Returns whether two operations in flight are the same. Writes are compared by file and offset only, because no two writes in flight share a position.
+/// Returns whether two operations in flight are the same. Writes are compared by file and offset
+/// only, because no two writes in flight share a position.
 fn is_same_op(a: &DiskOp, b: &DiskOp) -> bool {
     match (as_write(a), as_write(b)) {
         (Some(a), Some(b)) => (a.file, a.offset) == (b.file, b.offset),

@@ -12,9 +12,11 @@ pub struct DiskPlan {
     pub write_us: (u64, u64),
     /// The additional time until a change is durable. A durable write takes `write_us` plus this.
     pub sync_us: (u64, u64),
-    /// The extra duration of each flush on a slow machine. The slowdown factors of faults do not apply to it.
+    /// The extra duration of each flush on a slow machine. The slowdown factors of faults do not
+    /// apply to it.
     pub flush_us: u64,
-    /// The extra duration of each write to a snapshot file, so that a snapshot of a few blocks takes as long as a large one.
+    /// The extra duration of each write to a snapshot file, so that a snapshot of a few blocks
+    /// takes as long as a large one.
     pub snapshot_us: u64,
     /// The duration of a read.
     pub read_us: (u64, u64),
@@ -28,13 +30,15 @@ pub struct DiskPlan {
     pub read_error_one_in: Option<u64>,
     /// The odds that a write ends early.
     pub short_write_one_in: Option<u64>,
-    /// The odds that a process crashes while it changes its data directory, for example during start-up.
+    /// The odds that a process crashes while it changes its data directory, for example during
+    /// start-up.
     pub crash_one_in: Option<u64>,
     /// If true, half of the crashes of `crash_one_in` are power losses.
     pub loses_power: bool,
     /// The capacity of the disk; `None` is no limit.
     pub capacity_bytes: Option<u64>,
-    /// The size that a disk without `capacity_bytes` reports. It is not enforced, so the files may exceed it.
+    /// The size that a disk without `capacity_bytes` reports. It is not enforced, so the files may
+    /// exceed it.
     pub nominal_bytes: Option<u64>,
 }
 
@@ -52,7 +56,8 @@ impl DiskPlan {
         self.maybe_slow_down(took_us, prng)
     }
 
-    /// Returns the extra time of `op`: `snapshot_us` for a write to a snapshot, `flush_us` for a flush, and otherwise 0.
+    /// Returns the extra time of `op`: `snapshot_us` for a write to a snapshot, `flush_us` for a
+    /// flush, and otherwise 0.
     pub(super) fn flush_us(&self, op: &DiskOp) -> u64 {
         if let DiskOp::Write(BlockWrite { file: FileName::SnapshotTemp(..), .. }) = op {
             return self.snapshot_us;

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{ExpectedRecovery, InjectedCorruption, DiskFault, DiskPlan, DiskCorruptionKind, SimDisk, SubmitOutcome};
+use super::{
+    DiskCorruptionKind, DiskFault, DiskPlan, ExpectedRecovery, InjectedCorruption, SimDisk,
+    SubmitOutcome,
+};
 use mokv::prng::Prng;
 use mokv::proto::mvccpb::KeyValue;
 use mokv::storage::{
-    DiskOp, FileName, ServerIdentity, RecoveredState, RecoveryError, SnapshotEncoder, SnapshotSource, DurableStorage,
-    read_snapshot,
+    DiskOp, DurableStorage, FileName, RecoveredState, RecoveryError, ServerIdentity,
+    SnapshotEncoder, SnapshotSource, read_snapshot,
 };
 use mokv::types::{
     ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, HardState, Index, NodeId,
@@ -22,8 +25,13 @@ const SEGMENT_BYTES: u64 = 7 * 4096;
 const CLUSTER: ClusterId = ClusterId(9);
 const IDENTITY: ServerIdentity = ServerIdentity { node: NodeId(5), cluster: Some(CLUSTER) };
 
-const CORRUPTION_KINDS: [DiskCorruptionKind; 5] =
-    [DiskCorruptionKind::BitRot, DiskCorruptionKind::LostWrite, DiskCorruptionKind::MisdirectedWrite, DiskCorruptionKind::LostEnd, DiskCorruptionKind::LostFile];
+const CORRUPTION_KINDS: [DiskCorruptionKind; 5] = [
+    DiskCorruptionKind::BitRot,
+    DiskCorruptionKind::LostWrite,
+    DiskCorruptionKind::MisdirectedWrite,
+    DiskCorruptionKind::LostEnd,
+    DiskCorruptionKind::LostFile,
+];
 
 /// The state that recovery must find: the newest snapshot and the entries after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +57,8 @@ impl ExpectedDiskState {
 
     /// Returns whether recovery found this state.
     fn matches(&self, recovered: &RecoveredState) -> bool {
-        let snapshot = recovered.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
+        let snapshot =
+            recovered.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
         recovered.hard_state == self.hard_state
             && snapshot == self.snapshot
             && recovered.entries.iter().eq(self.log.values())
@@ -69,7 +78,8 @@ struct Machine {
     storage: DurableStorage,
     /// The states that recovery may find after a crash. The last one is the current state.
     states: Vec<ExpectedDiskState>,
-    /// The state from before the snapshot that is being installed. Recovery may find it until the log has been restarted after the snapshot, because a crash may lose the snapshot until then.
+    /// The state from before the snapshot that is being installed. Recovery may find it until the
+    /// log has been restarted after the snapshot, because a crash may lose the snapshot until then.
     before_install: Option<ExpectedDiskState>,
     prng: Prng,
     /// The number of ops that complete before the process is killed.
@@ -81,8 +91,11 @@ impl Machine {
     fn start(seed: u64) -> Machine {
         let (storage, ops) = DurableStorage::create(IDENTITY, SEGMENT_BYTES);
         let disk = SimDisk::new(seed, DiskPlan::default());
-        let state =
-            ExpectedDiskState { hard_state: HardState::default(), snapshot: (0, 0), log: BTreeMap::new() };
+        let state = ExpectedDiskState {
+            hard_state: HardState::default(),
+            snapshot: (0, 0),
+            log: BTreeMap::new(),
+        };
         let states = vec![state];
         let prng = Prng::new(!seed);
         let before_install = None;
@@ -167,8 +180,10 @@ impl Machine {
         let hard_state = conflict.then_some(HardState { term: Term(term), vote: None });
         let ops = self.storage.append(hard_state, &entries);
         for count in 0..=entries.len() {
-            let mut next =
-                ExpectedDiskState { hard_state: hard_state.unwrap_or(state.hard_state), ..state.clone() };
+            let mut next = ExpectedDiskState {
+                hard_state: hard_state.unwrap_or(state.hard_state),
+                ..state.clone()
+            };
             next.append(&entries[..count]);
             self.states.push(next);
         }
@@ -204,7 +219,12 @@ impl Machine {
         Ok(())
     }
 
-    fn write_snapshot(&mut self, source: SnapshotSource, index: u64, term: u64) -> Result<(), ProcessEnd> {
+    fn write_snapshot(
+        &mut self,
+        source: SnapshotSource,
+        index: u64,
+        term: u64,
+    ) -> Result<(), ProcessEnd> {
         let mut encoder = SnapshotEncoder::new(CLUSTER, &meta(index, term), None);
         assert!(
             encoder
@@ -267,7 +287,8 @@ fn meta(index: u64, term: u64) -> SnapshotMeta {
     }
 }
 
-/// Creates an entry with unique bytes. With equal bytes, two torn writes at the same position could add up to a complete block.
+/// Creates an entry with unique bytes. With equal bytes, two torn writes at the same position could
+/// add up to a complete block.
 fn entry(index: u64, term: u64, value_bytes: usize, salt: u64) -> Entry {
     let mut builder = EntryBuilder::new(EntryKind::Commands, value_bytes);
     let value = salt.to_le_bytes().into_iter().cycle().take(value_bytes).collect();
@@ -282,7 +303,8 @@ fn crashed_machine(seed: u64) -> Machine {
         if life > 0 {
             machine.recover_and_check();
         }
-        // A small number of operations makes the next crash follow soon, while torn writes are still being overwritten.
+        // A small number of operations makes the next crash follow soon, while torn writes are
+        // still being overwritten.
         machine.ops_left = [4, 15, 60][machine.prng.below(3) as usize];
         machine.ops_left = machine.prng.below(machine.ops_left);
         while machine.random_step().is_ok() {}
@@ -331,11 +353,17 @@ fn check(machine: &mut Machine, injected: &[InjectedCorruption], seed: u64) {
     match (expected, machine.recover()) {
         (ExpectedRecovery::Detect | ExpectedRecovery::Either, Err(_)) => {}
         (ExpectedRecovery::Detect, Ok(recovered)) => {
-            panic!("seed {seed}: {injected:?} was not noticed: {:?}, {states:#?}", recovered.entries)
+            panic!(
+                "seed {seed}: {injected:?} was not noticed: {:?}, {states:#?}",
+                recovered.entries
+            )
         }
         (ExpectedRecovery::Repair, Err(error)) => panic!("seed {seed}: {injected:?}: {error}"),
         (ExpectedRecovery::Repair, Ok(recovered)) => {
-            assert!(states.iter().any(|state| state.matches(&recovered)), "seed {seed}: {injected:?}");
+            assert!(
+                states.iter().any(|state| state.matches(&recovered)),
+                "seed {seed}: {injected:?}"
+            );
             machine.recover_and_check();
         }
         (ExpectedRecovery::Either, Ok(recovered)) => {
@@ -364,11 +392,18 @@ fn recovery_returns_the_required_result_after_each_corruption() {
         let mut machine = crashed_machine(seed);
         let tries = [1, 1, 3][machine.prng.below(3) as usize];
         let injected: Vec<InjectedCorruption> = (0..tries)
-            .filter_map(|_| machine.disk.inject_corruption(CORRUPTION_KINDS[machine.prng.below(CORRUPTION_KINDS.len() as u64) as usize]))
+            .filter_map(|_| {
+                machine.disk.inject_corruption(
+                    CORRUPTION_KINDS[machine.prng.below(CORRUPTION_KINDS.len() as u64) as usize],
+                )
+            })
             .collect();
         for injected in &injected {
             *kinds
-                .entry(format!("{:?}, {:?}, {}", injected.kind, injected.expected, injected.needs_end_mark))
+                .entry(format!(
+                    "{:?}, {:?}, {}",
+                    injected.kind, injected.expected, injected.needs_end_mark
+                ))
                 .or_insert(0) += 1;
         }
         if !injected.is_empty() {

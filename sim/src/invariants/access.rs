@@ -1,6 +1,9 @@
-//! Checks access control: nothing is read or written without permission, and no caller that has the permission is rejected.
+//! Checks access control: nothing is read or written without permission, and no caller that has the
+//! permission is rejected.
 //!
-//! Each change of the users and roles creates a new *auth version*. A member may lag behind, so each response may be based on any version within a window that ends at the last committed version. The caller must have the permission in at least one version of that window.
+//! Each change of the users and roles creates a new *auth version*. A member may lag behind, so
+//! each response may be based on any version within a window that ends at the last committed
+//! version. The caller must have the permission in at least one version of that window.
 //!
 //! ```text
 //!   response to             first auth version of the window
@@ -11,16 +14,18 @@
 //!   a write, a rejection    the member's when the call arrived
 //! ```
 //!
-//! The [model](crate::model) authorizes each write at its position in the log. A logged command must name the user who sent it, and that user must have had the permission within its window. Otherwise, unauthorized clients could flood the log with writes that are only rejected at apply.
+//! The [model](crate::model) authorizes each write at its position in the log. A logged command
+//! must name the user who sent it, and that user must have had the permission within its window.
+//! Otherwise, unauthorized clients could flood the log with writes that are only rejected at apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::coverage::{CoverageCounters, Seen};
-use crate::model::{StoreModel, NeededPermission, AuthStateModel, user_of};
+use crate::model::{AuthStateModel, NeededPermission, StoreModel, user_of};
 use crate::requests::is_generated;
-use crate::rpc::{SimCredential, SimCall};
+use crate::rpc::{SimCall, SimCredential};
 use crate::values::{decode, decode_key, lock_key};
 use crate::workload::SimRequestId;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
@@ -31,18 +36,23 @@ use mokv::service::{Error, Method, MethodMode, Request};
 use mokv::store::{AuthError, StoreError, is_read_only};
 use mokv::types::{Command, Entry, UserId};
 
-/// Tracks the open calls and the tokens of one cluster, to check each response against the model's permissions.
+/// Tracks the open calls and the tokens of one cluster, to check each response against the model's
+/// permissions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AccessChecker {
-    /// The auth version that the currently running member had at the start of its event-loop iteration.
+    /// The auth version that the currently running member had at the start of its event-loop
+    /// iteration.
     pub(super) iteration_version: usize,
     calls: BTreeMap<SimRequestId, TrackedCall>,
     logins: BTreeMap<String, TokenLogin>,
-    /// Caches the password that matches each hash, which avoids most of the slow bcrypt verifications.
+    /// Caches the password that matches each hash, which avoids most of the slow bcrypt
+    /// verifications.
     passwords: BTreeMap<Bytes, String>,
-    /// The calls that sent writes, by the [fingerprint](request_fingerprint) of the write, so that a logged command can be traced to its caller.
+    /// The calls that sent writes, by the [fingerprint](request_fingerprint) of the write, so that
+    /// a logged command can be traced to its caller.
     writers: BTreeMap<Bytes, TrackedCall>,
-    /// The fingerprints of the writes that the model rejected for lack of permission, and has not applied since.
+    /// The fingerprints of the writes that the model rejected for lack of permission, and has not
+    /// applied since.
     rejected: BTreeSet<Bytes>,
 }
 
@@ -56,9 +66,11 @@ struct TrackedCall {
     arrival_version: usize,
     /// The oldest auth version on which the next response may be based.
     min_version: usize,
-    /// Whether the member must authorize the caller again in the event-loop iteration in which it responds.
+    /// Whether the member must authorize the caller again in the event-loop iteration in which it
+    /// responds.
     is_checked_at_response: bool,
-    /// By watch id: the permission that the watch needs, and the member's auth version when the watch was requested.
+    /// By watch id: the permission that the watch needs, and the member's auth version when the
+    /// watch was requested.
     watches: BTreeMap<i64, (NeededPermission, usize)>,
 }
 
@@ -66,7 +78,9 @@ struct TrackedCall {
 #[derive(Clone, Copy, Debug)]
 struct TokenLogin {
     user: UserId,
-    /// The auth version that had enabled access control at the login. The token becomes invalid when access control is disabled. `None` if the version is ambiguous, because access control was disabled and enabled again during the login.
+    /// The auth version that had enabled access control at the login. The token becomes invalid
+    /// when access control is disabled. `None` if the version is ambiguous, because access control
+    /// was disabled and enabled again during the login.
     enabled_by: Option<u64>,
 }
 
@@ -94,27 +108,42 @@ impl AccessChecker {
         let is_checked_at_response = is_linearizable
             || matches!(method, Method::Lock | Method::Campaign)
             || method.row().mode == MethodMode::Read && method != Method::Watch;
-        let min_version = if is_linearizable { model.auth_versions().len() - 1 } else { arrival_version };
+        let min_version =
+            if is_linearizable { model.auth_versions().len() - 1 } else { arrival_version };
 
         let caller = caller.clone();
         let needs = needs_of(request);
         let watches = BTreeMap::new();
-        let open = TrackedCall { caller, method, needs, fingerprint, arrival_version, min_version, is_checked_at_response, watches };
-        self.writers.extend(open.fingerprint.clone().map(|fingerprint| (fingerprint, open.clone())));
+        let open = TrackedCall {
+            caller,
+            method,
+            needs,
+            fingerprint,
+            arrival_version,
+            min_version,
+            is_checked_at_response,
+            watches,
+        };
+        self.writers
+            .extend(open.fingerprint.clone().map(|fingerprint| (fingerprint, open.clone())));
         self.calls.insert(id, open);
     }
 
-    /// Records another client message on an open stream. Only requests to create a watch matter here.
+    /// Records another client message on an open stream. Only requests to create a watch matter
+    /// here.
     pub(super) fn on_stream_message(&mut self, id: SimRequestId, message: &Request) {
         if let (Request::Watch(message), Some(open)) = (message, self.calls.get_mut(&id))
             && let Some(RequestUnion::CreateRequest(create)) = &message.request_union
         {
-            let watch = (NeededPermission::read(&create.key, &create.range_end), self.iteration_version);
+            let watch =
+                (NeededPermission::read(&create.key, &create.range_end), self.iteration_version);
             open.watches.insert(create.watch_id, watch);
         }
     }
 
-    /// Checks that the caller is permitted to receive a response. `messages` are the messages that the response completes. `ends_at_message_boundary` is false if the response ends in the middle of a message.
+    /// Checks that the caller is permitted to receive a response. `messages` are the messages that
+    /// the response completes. `ends_at_message_boundary` is false if the response ends in the
+    /// middle of a message.
     pub(super) fn check_response(
         &mut self,
         (id, request): (SimRequestId, &Request),
@@ -141,19 +170,27 @@ impl AccessChecker {
                     self.check_watch(open, &decode(message)?, model, counts)?;
                 }
                 if ends_at_message_boundary {
-                    self.calls.entry(id).and_modify(|call| call.min_version = min_version.max(self.iteration_version));
+                    self.calls.entry(id).and_modify(|call| {
+                        call.min_version = min_version.max(self.iteration_version)
+                    });
                 }
             }
             (Request::LeaseTimeToLive(_), [message]) => {
                 let keys = decode::<pb::LeaseTimeToLiveResponse>(message)?.keys;
-                let needs: Vec<NeededPermission> = keys.iter().map(|key| NeededPermission::read(key, &[])).collect();
+                let needs: Vec<NeededPermission> =
+                    keys.iter().map(|key| NeededPermission::read(key, &[])).collect();
                 self.check_permitted(open, &needs, min_version, model)?;
             }
-            // Check only the read permission. The permission to write the lock's key was needed earlier, when the call joined the lock's queue.
+            // Check only the read permission. The permission to write the lock's key was needed
+            // earlier, when the call joined the lock's queue.
             (Request::Lock(_) | Request::Campaign(_), _) => {
                 self.check_permitted(open, &open.needs[..1], min_version, model)?;
             }
-            _ if open.fingerprint.as_ref().is_some_and(|fingerprint| self.rejected.contains(fingerprint)) => {
+            _ if open
+                .fingerprint
+                .as_ref()
+                .is_some_and(|fingerprint| self.rejected.contains(fingerprint)) =>
+            {
                 return Err(format!("{:?} writes without the right: {request:?}", open.caller));
             }
             _ => {
@@ -166,7 +203,8 @@ impl AccessChecker {
         Ok(())
     }
 
-    /// Checks the result of a call. An authorization error must be justified by some auth version in the call's window.
+    /// Checks the result of a call. An authorization error must be justified by some auth version
+    /// in the call's window.
     pub(super) fn check_call_end(
         &mut self,
         id: SimRequestId,
@@ -188,7 +226,8 @@ impl AccessChecker {
         counts.add(if is_outdated { Seen::OutdatedToken } else { Seen::RejectedCall });
 
         let window = &model.auth_versions()[open.arrival_version..];
-        // A write is logged with the user that the member resolved on arrival, or with none if access control was off there. So a later change of that user also justifies a rejection.
+        // A write is logged with the user that the member resolved on arrival, or with none if
+        // access control was off there. So a later change of that user also justifies a rejection.
         let first = self.resolve_user(&open.caller, &window[0]);
         let is_justified = window.iter().any(|auth| {
             auth.enabled_by.is_none()
@@ -196,7 +235,8 @@ impl AccessChecker {
                 || !self.permits(&open.caller, &open.needs, auth)
         });
 
-        // This check cannot decide two cases: permissions on the keys of a lease, and tokens whose login is ambiguous.
+        // This check cannot decide two cases: permissions on the keys of a lease, and tokens whose
+        // login is ambiguous.
         let uses_leases = open.needs.iter().any(|need| matches!(need, NeededPermission::Lease(_)));
         let is_undecidable = match error {
             AuthError::PermissionDenied => uses_leases,
@@ -210,7 +250,9 @@ impl AccessChecker {
         Err(format!("{method:?} of {caller:?} fails with {error:?}, who always had {needs:?}"))
     }
 
-    /// Checks that each write of a committed entry names its caller's user, and that this user had the permission at some time since the call arrived. `rejected` lists the entry's commands that the model rejected.
+    /// Checks that each write of a committed entry names its caller's user, and that this user had
+    /// the permission at some time since the call arrived. `rejected` lists the entry's commands
+    /// that the model rejected.
     pub(super) fn check_entry(
         &mut self,
         entry: &Entry,
@@ -231,7 +273,9 @@ impl AccessChecker {
             }
 
             let is_permitted = |auth: &AuthStateModel| auth.check(user, needs).is_ok();
-            if user != UserId::NOBODY && !model.auth_versions()[*arrival_version..].iter().any(is_permitted) {
+            if user != UserId::NOBODY
+                && !model.auth_versions()[*arrival_version..].iter().any(is_permitted)
+            {
                 return Err(format!("a write of {caller:?} is logged without {needs:?}"));
             }
 
@@ -243,7 +287,8 @@ impl AccessChecker {
         Ok(())
     }
 
-    /// Checks that the caller may read the watched range, if `response` creates a watch or carries events.
+    /// Checks that the caller may read the watched range, if `response` creates a watch or carries
+    /// events.
     fn check_watch(
         &self,
         open: &TrackedCall,
@@ -261,15 +306,20 @@ impl AccessChecker {
 
         let Some((need, requested)) = open.watches.get(&response.watch_id) else { return Ok(()) };
         let at = last.map_or(0, |last| last.mod_revision);
-        let written = model.auth_versions().partition_point(|state| state.revision < at).saturating_sub(1);
+        let written =
+            model.auth_versions().partition_point(|state| state.revision < at).saturating_sub(1);
         let min_version = open.min_version.max(*requested).max(written);
-        if self.check_permitted(open, std::slice::from_ref(need), min_version, model)? && last.is_some() {
+        if self.check_permitted(open, std::slice::from_ref(need), min_version, model)?
+            && last.is_some()
+        {
             counts.add(Seen::PermittedEvents);
         }
         Ok(())
     }
 
-    /// Checks that the caller has all of `needs` in some auth version from `min_version` on. Returns whether that relied on granted permissions, rather than on being root or on access control being off.
+    /// Checks that the caller has all of `needs` in some auth version from `min_version` on.
+    /// Returns whether that relied on granted permissions, rather than on being root or on access
+    /// control being off.
     fn check_permitted(
         &self,
         TrackedCall { caller, method, .. }: &TrackedCall,
@@ -277,7 +327,10 @@ impl AccessChecker {
         min_version: usize,
         model: &StoreModel,
     ) -> Result<bool, String> {
-        match model.auth_versions()[min_version..].iter().find(|state| self.permits(caller, needs, state)) {
+        match model.auth_versions()[min_version..]
+            .iter()
+            .find(|state| self.permits(caller, needs, state))
+        {
             Some(auth) => Ok(!self.permits(caller, &[NeededPermission::Root], auth)),
             None => Err(format!(
                 "{method:?} responds to {caller:?}, who lacks {needs:?} since version {min_version}"
@@ -285,11 +338,17 @@ impl AccessChecker {
         }
     }
 
-    fn permits(&self, caller: &SimCredential, needs: &[NeededPermission], auth: &AuthStateModel) -> bool {
+    fn permits(
+        &self,
+        caller: &SimCredential,
+        needs: &[NeededPermission],
+        auth: &AuthStateModel,
+    ) -> bool {
         auth.check(self.resolve_user(caller, auth).unwrap_or(UserId::NOBODY), needs).is_ok()
     }
 
-    /// Returns the user that `caller` authenticates as in the state `auth`. For a token, that user may since have been deleted.
+    /// Returns the user that `caller` authenticates as in the state `auth`. For a token, that user
+    /// may since have been deleted.
     fn resolve_user(&self, caller: &SimCredential, auth: &AuthStateModel) -> Option<UserId> {
         if let SimCredential::Certificate(name) = caller {
             return auth.users.get(*name).map(|user| user.id);
@@ -303,7 +362,8 @@ impl AccessChecker {
         self.logins.get(token).copied()
     }
 
-    /// Checks that the password of a successful login was valid in some auth version of `window`. The workload never uses a password twice.
+    /// Checks that the password of a successful login was valid in some auth version of `window`.
+    /// The workload never uses a password twice.
     fn check_login(
         &mut self,
         request: &AuthenticateRequest,
@@ -334,7 +394,9 @@ fn needs_of(request: &Request) -> Vec<NeededPermission> {
         Request::Set(set) => vec![NeededPermission::write(set.key.as_bytes(), &[])],
         Request::Delete(delete) => vec![NeededPermission::write(delete.key.as_bytes(), &[])],
         Request::List(()) => vec![NeededPermission::read(&[0], &[0])],
-        Request::Range(range) | Request::RangeStream(range) => vec![NeededPermission::read(&range.key, &range.range_end)],
+        Request::Range(range) | Request::RangeStream(range) => {
+            vec![NeededPermission::read(&range.key, &range.range_end)]
+        }
         Request::Put(put) => NeededPermission::of_put(put),
         Request::DeleteRange(delete) => NeededPermission::of_delete(delete),
         Request::Txn(txn) => NeededPermission::of_txn(txn),
@@ -342,7 +404,11 @@ fn needs_of(request: &Request) -> Vec<NeededPermission> {
         | Request::Campaign(CampaignRequest { name, lease, .. }) => {
             let [start, end] = [b"/", b"0"].map(|last| [&name[..], last].concat());
             let own = lock_key(name, *lease);
-            vec![NeededPermission::read(&start, &end), NeededPermission::write(&own, &[]), NeededPermission::Lease(*lease)]
+            vec![
+                NeededPermission::read(&start, &end),
+                NeededPermission::write(&own, &[]),
+                NeededPermission::Lease(*lease),
+            ]
         }
         Request::Unlock(unlock) => vec![NeededPermission::write(&unlock.key, &[])],
         Request::LeaseRevoke(_)
@@ -354,7 +420,9 @@ fn needs_of(request: &Request) -> Vec<NeededPermission> {
     }
 }
 
-/// Returns a fingerprint that identifies this write both as a request and as a logged command: the unique value of a put, or the marker key of a transaction. Returns `None` if the request has none.
+/// Returns a fingerprint that identifies this write both as a request and as a logged command: the
+/// unique value of a put, or the marker key of a transaction. Returns `None` if the request has
+/// none.
 fn request_fingerprint(request: &Request) -> Option<Bytes> {
     match request {
         Request::Set(set) => put_fingerprint(set.key.as_bytes(), &set.value),
@@ -368,7 +436,9 @@ fn request_fingerprint(request: &Request) -> Option<Bytes> {
 fn command_fingerprint(command: &Command) -> Option<Bytes> {
     match command {
         Command::AsUser(_, command) => command_fingerprint(command),
-        Command::Set { key, value } | Command::SetAsUser { key, value, .. } => put_fingerprint(key, value),
+        Command::Set { key, value } | Command::SetAsUser { key, value, .. } => {
+            put_fingerprint(key, value)
+        }
         Command::Txn(txn) => txn_fingerprint(txn),
         _ => None,
     }

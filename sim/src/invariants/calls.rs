@@ -1,9 +1,10 @@
-//! The hooks that a simulated server calls for each client request and response. They feed the checks of responses, access control and locks.
+//! The hooks that a simulated server calls for each client request and response. They feed the
+//! checks of responses, access control and locks.
 
 use bytes::Bytes;
 
 use super::{ClusterRecords, InvariantChecker};
-use crate::history::{ClientCall, CallResult};
+use crate::history::{CallResult, ClientCall};
 use crate::rpc::SimCall;
 use crate::violation::CheckedProperty;
 use crate::workload::SimRequestId;
@@ -13,7 +14,9 @@ use mokv::store::Version;
 use mokv::types::{NodeId, Revision};
 
 impl InvariantChecker {
-    /// Records that server `id` begins an event-loop iteration, and selects its cluster for the checks that follow. Also checks that the server has applied no change of users or roles that the model rejected.
+    /// Records that server `id` begins an event-loop iteration, and selects its cluster for the
+    /// checks that follow. Also checks that the server has applied no change of users or roles that
+    /// the model rejected.
     pub(crate) fn begin_iteration<R>(&mut self, id: NodeId, replica: &Replica<R>) {
         self.select(self.cluster_index_of(id));
         let version = replica.store().auth().version();
@@ -30,7 +33,8 @@ impl InvariantChecker {
         self.current.access.iteration_version
     }
 
-    /// Overrides [`Self::auth_version`], for a response that was authorized in an earlier event-loop iteration.
+    /// Overrides [`Self::auth_version`], for a response that was authorized in an earlier
+    /// event-loop iteration.
     pub(crate) fn set_auth_version(&mut self, version: usize) {
         self.current.access.iteration_version = version;
     }
@@ -56,32 +60,58 @@ impl InvariantChecker {
         messages: &[Bytes],
         ends_at_message_boundary: bool,
     ) {
-        let InvariantChecker { current: ClusterRecords { access, responses: answers, .. }, counts, .. } = self;
-        let checked =
-            access.check_response((id, &rpc.request), messages, ends_at_message_boundary, &answers.model, counts);
+        let InvariantChecker {
+            current: ClusterRecords { access, responses: answers, .. },
+            counts,
+            ..
+        } = self;
+        let checked = access.check_response(
+            (id, &rpc.request),
+            messages,
+            ends_at_message_boundary,
+            &answers.model,
+            counts,
+        );
         self.report_if_err(CheckedProperty::Access, checked);
     }
 
-    /// Records that a client was granted a lock, and checks that no withdrawal has deleted the lock's key.
+    /// Records that a client was granted a lock, and checks that no withdrawal has deleted the
+    /// lock's key.
     pub(crate) fn on_lock_granted(&mut self, id: SimRequestId, message: &Bytes) {
         let checked = self.current.locks.on_granted(id, message, &self.current.responses.model);
         self.report_if_err(CheckedProperty::Locks, checked);
     }
 
-    /// Records that server `id` has logged the withdrawals of all its cancelled lock calls, and checks that those calls left no key behind.
+    /// Records that server `id` has logged the withdrawals of all its cancelled lock calls, and
+    /// checks that those calls left no key behind.
     pub(crate) fn on_withdrawals_logged(&mut self, id: NodeId) {
-        let checked = self.current.locks.on_withdrawals_logged(id, &self.current.responses.model, &mut self.counts);
+        let checked = self.current.locks.on_withdrawals_logged(
+            id,
+            &self.current.responses.model,
+            &mut self.counts,
+        );
         self.report_if_err(CheckedProperty::Locks, checked);
     }
 
     /// Checks the result with which server `member` ends a call.
-    pub(crate) fn on_call_end(&mut self, member: NodeId, id: SimRequestId, result: &Result<(), Error>) {
+    pub(crate) fn on_call_end(
+        &mut self,
+        member: NodeId,
+        id: SimRequestId,
+        result: &Result<(), Error>,
+    ) {
         self.current.locks.on_call_end(member, id);
-        let checked = self.current.access.check_call_end(id, result, &self.current.responses.model, &mut self.counts);
+        let checked = self.current.access.check_call_end(
+            id,
+            result,
+            &self.current.responses.model,
+            &mut self.counts,
+        );
         self.report_if_err(CheckedProperty::Access, checked);
     }
 
-    /// Checks that a snapshot of server `id` has exactly the model's keys at revision `first`, followed by all changes up to revision `last`.
+    /// Checks that a snapshot of server `id` has exactly the model's keys at revision `first`,
+    /// followed by all changes up to revision `last`.
     pub(crate) fn check_snapshot_view(
         &mut self,
         id: NodeId,
@@ -98,9 +128,15 @@ impl InvariantChecker {
         }
     }
 
-    /// Checks that `replica` has applied every entry that was committed before the linearizable read `request` arrived.
-    pub(crate) fn check_linearizable_read<R>(&mut self, request: SimRequestId, replica: &Replica<R>) {
-        let is_current = self.current.responses.check_linearizable_read(request, replica.status().applied);
+    /// Checks that `replica` has applied every entry that was committed before the linearizable
+    /// read `request` arrived.
+    pub(crate) fn check_linearizable_read<R>(
+        &mut self,
+        request: SimRequestId,
+        replica: &Replica<R>,
+    ) {
+        let is_current =
+            self.current.responses.check_linearizable_read(request, replica.status().applied);
         self.report_if_err(CheckedProperty::Responses, is_current);
     }
 
@@ -113,13 +149,18 @@ impl InvariantChecker {
         result: Result<Vec<Bytes>, Error>,
         replica: &Replica<R>,
     ) -> CallResult {
-        if result.is_ok() && matches!(call, ClientCall::Get { .. } | ClientCall::List | ClientCall::Range) {
+        if result.is_ok()
+            && matches!(call, ClientCall::Get { .. } | ClientCall::List | ClientCall::Range)
+        {
             self.check_linearizable_read(id, replica);
         }
-        let call_result = self.current.responses.check_result(id, call, request, result).unwrap_or_else(|detail| {
-            self.report(CheckedProperty::Responses, format!("call {}: {detail}", id.0));
-            CallResult::Unknown
-        });
+        let call_result =
+            self.current.responses.check_result(id, call, request, result).unwrap_or_else(
+                |detail| {
+                    self.report(CheckedProperty::Responses, format!("call {}: {detail}", id.0));
+                    CallResult::Unknown
+                },
+            );
         if let CallResult::Written(_) = call_result {
             self.on_write_acknowledged();
         }

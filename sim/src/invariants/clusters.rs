@@ -1,18 +1,24 @@
-//! Tracks the clusters of a run, and checks against split brain: each bootstrap or restore results in only one cluster that acknowledges writes.
+//! Tracks the clusters of a run, and checks against split brain: each bootstrap or restore results
+//! in only one cluster that acknowledges writes.
 //!
-//! A server that lost its disk never bootstraps a second cluster while the first is reachable, even if its settings allow a bootstrap. A data directory that has belonged to a cluster never bootstraps another one, alone or with others, whatever is reachable.
+//! A server that lost its disk never bootstraps a second cluster while the first is reachable, even
+//! if its settings allow a bootstrap. A data directory that has belonged to a cluster never
+//! bootstraps another one, alone or with others, whatever is reachable.
 //!
 //! ```text
 //!   bootstrap ──> cluster A ── backup ──> restore ──> copy 1, copy 2, copy 3 ──> cluster B
 //!                     └─────── the log of one member ──> forced recovery ──> cluster C
 //! ```
 //!
-//! Each cluster, and each restored copy, has its own [`ClusterRecords`]. If a cluster starts from a snapshot, its model is rebuilt from the log entries of the source cluster, never from the snapshot under test. Only the bumped first revision is taken from the snapshot, and it must not be below any revision that a cluster had used before.
+//! Each cluster, and each restored copy, has its own [`ClusterRecords`]. If a cluster starts from a
+//! snapshot, its model is rebuilt from the log entries of the source cluster, never from the
+//! snapshot under test. Only the bumped first revision is taken from the snapshot, and it must not
+//! be below any revision that a cluster had used before.
 
 use super::responses::ResponseChecker;
-use super::voter_floor::VoterFloorChecker;
 use super::state_machine::StateMachineChecker;
-use super::{CoverageCounters, ClusterRecords, InvariantChecker};
+use super::voter_floor::VoterFloorChecker;
+use super::{ClusterRecords, CoverageCounters, InvariantChecker};
 use crate::model::StoreModel;
 use crate::violation::CheckedProperty;
 use mokv::storage::ServerIdentity;
@@ -21,13 +27,16 @@ use mokv::types::{
     ClusterId, Entry, HardState, Index, NodeId, PredecessorLog, Revision, SnapshotMeta, Term,
 };
 
-/// Revisions at or above this value can only result from the revision bump of a restore or a forced recovery.
+/// Revisions at or above this value can only result from the revision bump of a restore or a forced
+/// recovery.
 const MIN_BUMPED_REVISION: i64 = 1_000_000_000;
 
-/// Identifies a data directory by the number of its host, and by how many directories that host has lost before.
+/// Identifies a data directory by the number of its host, and by how many directories that host has
+/// lost before.
 pub(crate) type DirectoryId = (usize, u32);
 
-/// A point in the history of a cluster: the index of the cluster's [`ClusterRecords`], and the index and term of the last log entry.
+/// A point in the history of a cluster: the index of the cluster's [`ClusterRecords`], and the
+/// index and term of the last log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterPoint {
     pub(super) cluster: usize,
@@ -35,7 +44,8 @@ pub(crate) struct ClusterPoint {
     pub(super) term: Term,
 }
 
-/// Returns the pseudo cluster id under which a restored copy is tracked. It differs from `cluster`, because the cluster that is bootstrapped from the copy may take that id.
+/// Returns the pseudo cluster id under which a restored copy is tracked. It differs from `cluster`,
+/// because the cluster that is bootstrapped from the copy may take that id.
 pub(crate) fn id_of_copy(cluster: ClusterId) -> ClusterId {
     ClusterId(!cluster.0)
 }
@@ -43,16 +53,19 @@ pub(crate) fn id_of_copy(cluster: ClusterId) -> ClusterId {
 /// How a cluster was created: by a bootstrap, a restore or a forced recovery.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterOrigin {
-    /// The state of an earlier cluster from which this cluster starts. `None` for a bootstrap, which starts empty.
+    /// The state of an earlier cluster from which this cluster starts. `None` for a bootstrap,
+    /// which starts empty.
     pub(super) source: Option<ClusterPoint>,
     model: StoreModel,
     /// The lower bound for the cluster's first revision, if the revision must be bumped.
     min_first_revision: Option<Revision>,
-    /// The number of members that the restore was intended for. 0 disables the check that a majority of them took part.
+    /// The number of members that the restore was intended for. 0 disables the check that a
+    /// majority of them took part.
     members: usize,
     /// Whether this is a restore that no operator supervises.
     is_unattended: bool,
-    /// The first cluster of this origin that acknowledged a write. A second one would be a split brain.
+    /// The first cluster of this origin that acknowledged a write. A second one would be a split
+    /// brain.
     acknowledging_cluster: Option<ClusterId>,
 }
 
@@ -63,8 +76,15 @@ impl InvariantChecker {
         self.active_cluster = self.add_records(None, self.requested_origin);
     }
 
-    /// Records that the operator is about to restore `source` for a cluster of `members` members. `bumps` is true if the restore must bump the revision. Returns the index of the new [`ClusterOrigin`].
-    pub(crate) fn expect_restore(&mut self, source: ClusterPoint, members: usize, bumps: bool) -> usize {
+    /// Records that the operator is about to restore `source` for a cluster of `members` members.
+    /// `bumps` is true if the restore must bump the revision. Returns the index of the new
+    /// [`ClusterOrigin`].
+    pub(crate) fn expect_restore(
+        &mut self,
+        source: ClusterPoint,
+        members: usize,
+        bumps: bool,
+    ) -> usize {
         self.requested_origin = self.add_origin(Some(source));
         if bumps {
             self.origins[self.requested_origin].min_first_revision = Some(self.highest_revision());
@@ -74,14 +94,18 @@ impl InvariantChecker {
         self.requested_origin
     }
 
-    /// Returns the highest revision that any cluster has used, which a revision bump must exceed. With clock skew, revisions after an earlier bump are ignored, because bumps are derived from the wall clock.
+    /// Returns the highest revision that any cluster has used, which a revision bump must exceed.
+    /// With clock skew, revisions after an earlier bump are ignored, because bumps are derived from
+    /// the wall clock.
     pub(crate) fn highest_revision(&self) -> Revision {
         let used = (0..self.clusters.len()).map(|at| self.records(at).responses.model.revision());
-        let comparable = used.filter(|revision| !self.has_clock_skew || *revision < MIN_BUMPED_REVISION);
+        let comparable =
+            used.filter(|revision| !self.has_clock_skew || *revision < MIN_BUMPED_REVISION);
         Revision(comparable.max().unwrap_or(0).cast_unsigned())
     }
 
-    /// Allows the restore `origin` to form a cluster with any number of members, instead of a majority.
+    /// Allows the restore `origin` to form a cluster with any number of members, instead of a
+    /// majority.
     #[cfg(test)]
     pub(crate) fn expect_no_majority(&mut self, origin: usize) {
         self.origins[origin].members = 0;
@@ -94,7 +118,8 @@ impl InvariantChecker {
         }
     }
 
-    /// Returns the index of the most recent [`ClusterOrigin`]: the last bootstrap, restore or forced recovery.
+    /// Returns the index of the most recent [`ClusterOrigin`]: the last bootstrap, restore or
+    /// forced recovery.
     pub(crate) fn newest_origin(&self) -> usize {
         self.origins.len() - 1
     }
@@ -104,9 +129,11 @@ impl InvariantChecker {
         self.records(self.cluster_index_of(id)).origin
     }
 
-    /// Returns whether the cluster of server `id` was created by the operator's last restore, and that restore was unattended.
+    /// Returns whether the cluster of server `id` was created by the operator's last restore, and
+    /// that restore was unattended.
     pub(crate) fn is_of_last_restore(&self, id: NodeId) -> bool {
-        self.origin_of(id) == self.requested_origin && self.origins[self.requested_origin].is_unattended
+        self.origin_of(id) == self.requested_origin
+            && self.origins[self.requested_origin].is_unattended
     }
 
     /// Returns the index of the [`ClusterOrigin`] of the cluster that the clients use.
@@ -119,11 +146,14 @@ impl InvariantChecker {
         self.cluster_index_of(id) == self.active_cluster
     }
 
-    /// Switches the clients to the cluster that was created by `origin`. Returns false, and changes nothing, if no such cluster has committed an entry yet.
+    /// Switches the clients to the cluster that was created by `origin`. Returns false, and changes
+    /// nothing, if no such cluster has committed an entry yet.
     pub(crate) fn activate_cluster(&mut self, origin: usize) -> bool {
         // A cluster that starts from a snapshot has that snapshot as its entry 1.
         let first = u64::from(self.origins[origin].source.is_some());
-        let is_candidate = |records: &ClusterRecords| records.origin == origin && records.state_machine.last().0 > first;
+        let is_candidate = |records: &ClusterRecords| {
+            records.origin == origin && records.state_machine.last().0 > first
+        };
         let found = (0..self.clusters.len()).rfind(|number| is_candidate(self.records(*number)));
         self.active_cluster = found.unwrap_or(self.active_cluster);
         found.is_some()
@@ -139,7 +169,8 @@ impl InvariantChecker {
         self.active_records().clone()
     }
 
-    /// Records that all data directories were rolled back to the time at which [`Self::clone_records`] returned `copy`.
+    /// Records that all data directories were rolled back to the time at which
+    /// [`Self::clone_records`] returned `copy`.
     pub(crate) fn roll_back(&mut self, copy: ClusterRecords) {
         self.clusters.push(copy);
         self.active_cluster = self.clusters.len() - 1;
@@ -150,7 +181,8 @@ impl InvariantChecker {
         self.active_records().id.is_some()
     }
 
-    /// Checks the state that a server recovered from its disk at startup. `restore` is the index of the [`ClusterOrigin`] of the last restore on the server's host.
+    /// Checks the state that a server recovered from its disk at startup. `restore` is the index of
+    /// the [`ClusterOrigin`] of the last restore on the server's host.
     pub(crate) fn on_start(
         &mut self,
         ServerIdentity { node: id, cluster }: ServerIdentity,
@@ -163,7 +195,8 @@ impl InvariantChecker {
             Some(cluster) => self.find(cluster).unwrap_or_else(|| {
                 let origin = match snapshot.index {
                     Index(0) => self.bootstrap_origin(),
-                    _ => self.snapshot_origin(&snapshot.configuration.member_list.predecessors, restore),
+                    _ => self
+                        .snapshot_origin(&snapshot.configuration.member_list.predecessors, restore),
                 };
                 self.register_cluster(id, cluster, origin)
             }),
@@ -171,8 +204,14 @@ impl InvariantChecker {
         self.assign_server(id, cluster_index, (hard_state, snapshot, entries));
     }
 
-    /// Checks the store that server `id` has loaded from its cluster's initial snapshot against the state that was restored or recovered.
-    pub(crate) fn on_initial_snapshot_loaded(&mut self, id: NodeId, snapshot: &SnapshotMeta, store: &Store) {
+    /// Checks the store that server `id` has loaded from its cluster's initial snapshot against the
+    /// state that was restored or recovered.
+    pub(crate) fn on_initial_snapshot_loaded(
+        &mut self,
+        id: NodeId,
+        snapshot: &SnapshotMeta,
+        store: &Store,
+    ) {
         self.select(self.cluster_index_of(id));
         if self.origins[self.current.origin].source.is_none() {
             return;
@@ -186,21 +225,29 @@ impl InvariantChecker {
             let own = &mut self.current;
             let first = &snapshot.configuration;
             own.first_voters = first.voters.len();
-            // Only initialize these checks. They cannot fail, because no configuration precedes this one.
+            // Only initialize these checks. They cannot fail, because no configuration precedes
+            // this one.
             let _ = own.voter_floor.check_commit(snapshot.index, first, &self.removable);
-            let _ = (own.removed.check_commit(first), own.member_list.check_commit(first, &mut CoverageCounters::default()));
+            let _ = (
+                own.removed.check_commit(first),
+                own.member_list.check_commit(first, &mut CoverageCounters::default()),
+            );
         }
 
-        if self.current.first_compacted != Some(compacted) || !self.initial_model(&self.current).matches_store(store)
+        if self.current.first_compacted != Some(compacted)
+            || !self.initial_model(&self.current).matches_store(store)
         {
             let detail = format!("{id} begins with another state than was restored or forced");
             self.report(CheckedProperty::Restore, detail);
         }
     }
 
-    /// Checks that the selected cluster's bumped `first` revision reuses no earlier revision, and advances its model to that revision.
+    /// Checks that the selected cluster's bumped `first` revision reuses no earlier revision, and
+    /// advances its model to that revision.
     fn check_bump(&mut self, id: NodeId, first: Revision) {
-        let ClusterOrigin { model, min_first_revision: Some(min), .. } = &self.origins[self.current.origin] else {
+        let ClusterOrigin { model, min_first_revision: Some(min), .. } =
+            &self.origins[self.current.origin]
+        else {
             return;
         };
         let min = Revision(model.revision().cast_unsigned()).next().max(*min);
@@ -221,9 +268,14 @@ impl InvariantChecker {
         model
     }
 
-    /// Records that server `id` bootstraps a cluster with `entry` as its first entry. Checks that its data directory has never belonged to a cluster.
+    /// Records that server `id` bootstraps a cluster with `entry` as its first entry. Checks that
+    /// its data directory has never belonged to a cluster.
     pub(crate) fn on_bootstrap(&mut self, id: NodeId, hard_state: HardState, entry: Entry) {
-        if self.directories.get(&id).is_some_and(|directory| self.used_directories.contains(directory)) {
+        if self
+            .directories
+            .get(&id)
+            .is_some_and(|directory| self.used_directories.contains(directory))
+        {
             let detail = format!("{id} founds a cluster in a directory that has had one");
             self.report(CheckedProperty::OneCluster, detail);
         }
@@ -240,12 +292,14 @@ impl InvariantChecker {
         self.directories.insert(id, directory);
     }
 
-    /// Allows `directory` to bootstrap again. Called when its server has abandoned a cluster from which it never received any data.
+    /// Allows `directory` to bootstrap again. Called when its server has abandoned a cluster from
+    /// which it never received any data.
     pub(crate) fn mark_directory_unused(&mut self, directory: DirectoryId) {
         self.used_directories.remove(&directory);
     }
 
-    /// Records that server `id` joined `cluster`. Returns true if the server was tracked under another cluster until now; the caller must then register its open calls again.
+    /// Records that server `id` joined `cluster`. Returns true if the server was tracked under
+    /// another cluster until now; the caller must then register its open calls again.
     pub(crate) fn on_join(&mut self, id: NodeId, cluster: ClusterId) -> bool {
         self.joined.insert(id);
         self.used_directories.extend(self.directories.get(&id));
@@ -256,11 +310,16 @@ impl InvariantChecker {
 
         let has_moved = cluster_index != self.cluster_index_of(id);
         if has_moved {
-            self.assign_server(id, cluster_index, (HardState::default(), &SnapshotMeta::default(), &[]));
+            self.assign_server(
+                id,
+                cluster_index,
+                (HardState::default(), &SnapshotMeta::default(), &[]),
+            );
             self.current.durability.on_repaired(id);
         }
 
-        // On joining, the server drops the gossip members of other clusters. It may later receive older updates about them, from before they had a cluster, which is not a regression.
+        // On joining, the server drops the gossip members of other clusters. It may later receive
+        // older updates about them, from before they had a cluster, which is not a regression.
         self.current.monotonic.reset_gossip_view(id);
 
         if let Some((hard_state, entry)) = self.bootstrapping.remove(&id) {
@@ -273,7 +332,9 @@ impl InvariantChecker {
         has_moved
     }
 
-    /// Checks the selected cluster when it acknowledges a write. No other cluster of the same origin may have done so. A restored cluster must also have started with a majority of its intended members as voters, so that no write depends on a single disk.
+    /// Checks the selected cluster when it acknowledges a write. No other cluster of the same
+    /// origin may have done so. A restored cluster must also have started with a majority of its
+    /// intended members as voters, so that no write depends on a single disk.
     pub(super) fn on_write_acknowledged(&mut self) {
         let Some(cluster) = self.current.id else { return };
         let first = *self.origins[self.current.origin].acknowledging_cluster.get_or_insert(cluster);
@@ -300,7 +361,8 @@ impl InvariantChecker {
         if number == self.selected { &self.current } else { &self.clusters[number] }
     }
 
-    /// Returns the index of the [`ClusterRecords`] under which server `id` is tracked. A server without a cluster counts towards the cluster that the clients use.
+    /// Returns the index of the [`ClusterRecords`] under which server `id` is tracked. A server
+    /// without a cluster counts towards the cluster that the clients use.
     pub(super) fn cluster_index_of(&self, id: NodeId) -> usize {
         self.cluster_indexes.get(&id).copied().unwrap_or(self.active_cluster)
     }
@@ -314,12 +376,14 @@ impl InvariantChecker {
         }
     }
 
-    /// Returns the index of a cluster's [`ClusterRecords`]. After a rollback several have the same id, and the latest is returned.
+    /// Returns the index of a cluster's [`ClusterRecords`]. After a rollback several have the same
+    /// id, and the latest is returned.
     pub(super) fn find(&self, cluster: ClusterId) -> Option<usize> {
         (0..self.clusters.len()).rfind(|number| self.records(*number).id == Some(cluster))
     }
 
-    /// Tracks server `id` under the cluster with index `cluster_index`, and checks the state that the server starts with.
+    /// Tracks server `id` under the cluster with index `cluster_index`, and checks the state that
+    /// the server starts with.
     fn assign_server(
         &mut self,
         id: NodeId,
@@ -331,7 +395,8 @@ impl InvariantChecker {
         self.current.last_summaries.remove(&id);
 
         let recovered = self.current.durability.check_recovery(id, hard_state, snapshot, entries);
-        // Skip the durability check during a bootstrap: a crash may undo it, because no other server has seen the new cluster yet.
+        // Skip the durability check during a bootstrap: a crash may undo it, because no other
+        // server has seen the new cluster yet.
         if !self.bootstrapping.contains_key(&id) {
             self.report_if_err(CheckedProperty::Durability, recovered);
         }
@@ -343,7 +408,8 @@ impl InvariantChecker {
         self.report_if_err(CheckedProperty::LogMatching, matching);
     }
 
-    /// Returns the index of the [`ClusterOrigin`] for a newly seen cluster that starts empty. In an unattended run servers may bootstrap on their own, so each such cluster gets a new one.
+    /// Returns the index of the [`ClusterOrigin`] for a newly seen cluster that starts empty. In an
+    /// unattended run servers may bootstrap on their own, so each such cluster gets a new one.
     fn bootstrap_origin(&mut self) -> usize {
         if !self.is_unattended {
             return self.requested_origin;
@@ -353,8 +419,14 @@ impl InvariantChecker {
         origin
     }
 
-    /// Returns the index of the [`ClusterOrigin`] for a newly seen cluster that starts from a snapshot: a restore if it has no `predecessors`, and otherwise a forced recovery. The direct predecessor may never have run, so the last known one is the source.
-    fn snapshot_origin(&mut self, predecessors: &[PredecessorLog], restore: Option<usize>) -> usize {
+    /// Returns the index of the [`ClusterOrigin`] for a newly seen cluster that starts from a
+    /// snapshot: a restore if it has no `predecessors`, and otherwise a forced recovery. The direct
+    /// predecessor may never have run, so the last known one is the source.
+    fn snapshot_origin(
+        &mut self,
+        predecessors: &[PredecessorLog],
+        restore: Option<usize>,
+    ) -> usize {
         let restore = restore.unwrap_or(self.requested_origin);
         if predecessors.is_empty() {
             return restore;
@@ -362,22 +434,37 @@ impl InvariantChecker {
 
         let known = predecessors.iter().rev().find_map(|predecessor| {
             let cluster = self.find(ClusterId(predecessor.cluster))?;
-            Some((NodeId(predecessor.node), ClusterPoint { cluster, index: Index(predecessor.index), term: Term(predecessor.term) }))
+            Some((
+                NodeId(predecessor.node),
+                ClusterPoint {
+                    cluster,
+                    index: Index(predecessor.index),
+                    term: Term(predecessor.term),
+                },
+            ))
         });
         known.inspect(|(id, point)| self.check_forced(*id, *point));
-        let origin = self.add_origin(known.map(|(_, point)| point).or(self.origins[restore].source));
+        let origin =
+            self.add_origin(known.map(|(_, point)| point).or(self.origins[restore].source));
         let used = known.and_then(|(id, _)| self.used_before_force.get(&id).copied());
         self.origins[origin].min_first_revision = Some(used.unwrap_or_default());
         origin
     }
 
-    /// Registers `cluster`, which server `id` is the first to report, and returns the index of its [`ClusterRecords`]. Checks that a bootstrap results in only one cluster id.
-    pub(super) fn register_cluster(&mut self, id: NodeId, cluster: ClusterId, origin: usize) -> usize {
+    /// Registers `cluster`, which server `id` is the first to report, and returns the index of its
+    /// [`ClusterRecords`]. Checks that a bootstrap results in only one cluster id.
+    pub(super) fn register_cluster(
+        &mut self,
+        id: NodeId,
+        cluster: ClusterId,
+        origin: usize,
+    ) -> usize {
         if self.origins[origin].source.is_some() {
             return self.add_records(Some(cluster), origin);
         }
 
-        let number = (0..self.clusters.len()).find(|candidate| self.records(*candidate).origin == origin);
+        let number =
+            (0..self.clusters.len()).find(|candidate| self.records(*candidate).origin == origin);
         self.select(number.expect("a founding has its records"));
         let known = *self.current.id.get_or_insert(cluster);
         if known != cluster {
@@ -389,18 +476,27 @@ impl InvariantChecker {
 
     /// Adds a [`ClusterOrigin`] whose model is the state at `source`, and returns its index.
     pub(super) fn add_origin(&mut self, source: Option<ClusterPoint>) -> usize {
-        let model = source.map_or_else(StoreModel::default, |ClusterPoint { cluster, index, term }| {
-            let records = self.records(cluster);
-            let mut model = self.initial_model(records);
-            model.replay(&records.log_matching.up_to(index, term));
-            model
-        });
+        let model =
+            source.map_or_else(StoreModel::default, |ClusterPoint { cluster, index, term }| {
+                let records = self.records(cluster);
+                let mut model = self.initial_model(records);
+                model.replay(&records.log_matching.up_to(index, term));
+                model
+            });
 
-        // If no server ever loaded the source cluster's initial snapshot, its required revision bump carries over to this cluster.
-        let unloaded =
-            source.map(|point| self.records(point.cluster)).filter(|records| records.bumped_to.is_none());
-        let min_first_revision = unloaded.and_then(|records| self.origins[records.origin].min_first_revision);
-        self.origins.push(ClusterOrigin { source, model, min_first_revision, ..ClusterOrigin::default() });
+        // If no server ever loaded the source cluster's initial snapshot, its required revision
+        // bump carries over to this cluster.
+        let unloaded = source
+            .map(|point| self.records(point.cluster))
+            .filter(|records| records.bumped_to.is_none());
+        let min_first_revision =
+            unloaded.and_then(|records| self.origins[records.origin].min_first_revision);
+        self.origins.push(ClusterOrigin {
+            source,
+            model,
+            min_first_revision,
+            ..ClusterOrigin::default()
+        });
         self.origins.len() - 1
     }
 

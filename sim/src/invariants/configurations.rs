@@ -32,7 +32,8 @@ impl LoggedConfigurations {
         self.logs.entry(id).or_default().retain(|index, _| *index < from);
     }
 
-    /// Appends a configuration to the log of `id`. Fails if one of its majorities can be disjoint from a majority of the previous configuration.
+    /// Appends a configuration to the log of `id`. Fails if one of its majorities can be disjoint
+    /// from a majority of the previous configuration.
     pub(super) fn append(&mut self, id: NodeId, entry: &Entry) -> Result<(), String> {
         let log = self.logs.entry(id).or_default();
         let next = decode(entry);
@@ -41,7 +42,8 @@ impl LoggedConfigurations {
         before.map_or(Ok(()), |before| overlap::check(&before, &next))
     }
 
-    /// Checks that server `id`, which uses the configuration at `index`, uses the last one in its log, committed or not.
+    /// Checks that server `id`, which uses the configuration at `index`, uses the last one in its
+    /// log, committed or not.
     pub(super) fn check_in_force(&self, id: NodeId, index: Index) -> Result<(), String> {
         let last = self.logs.get(&id).and_then(|log| log.last_key_value());
         match last {
@@ -60,7 +62,9 @@ impl LoggedConfigurations {
     /// Returns the distinct configurations at or after `index` in any server's log.
     pub(super) fn since(&self, index: Index) -> Vec<Configuration> {
         let mut found: Vec<Configuration> = Vec::new();
-        for configuration in self.logs.values().flat_map(|log| log.range(index..)).map(|(_, logged)| logged) {
+        for configuration in
+            self.logs.values().flat_map(|log| log.range(index..)).map(|(_, logged)| logged)
+        {
             if !found.contains(configuration) && !configuration.voters.is_empty() {
                 found.push(configuration.clone());
             }
@@ -68,7 +72,8 @@ impl LoggedConfigurations {
         found
     }
 
-    /// Returns `configuration`, and each configuration that directly precedes or follows it in any server's log.
+    /// Returns `configuration`, and each configuration that directly precedes or follows it in any
+    /// server's log.
     pub(super) fn around(&self, configuration: &Configuration) -> Vec<Configuration> {
         let mut found = vec![configuration.clone()];
         for log in self.logs.values() {

@@ -1,4 +1,5 @@
-//! Coverage counters: how often a run reached each situation that the checks are about. A check passes trivially if its situation never occurs, so the counts show whether it was exercised.
+//! Coverage counters: how often a run reached each situation that the checks are about. A check
+//! passes trivially if its situation never occurs, so the counts show whether it was exercised.
 
 use std::ops::{AddAssign, Index};
 

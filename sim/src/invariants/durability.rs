@@ -2,7 +2,8 @@
 //! and an entry is committed only when a majority has it on disk (Raft §5.2, §5.3, figure 2
 //! "updated on stable storage before responding to RPCs").
 //!
-//! The check relies on the completed disk operations, not on what servers report. It also requires that every recovery returns all data that was durable. Non-voters never count towards a quorum.
+//! The check relies on the completed disk operations, not on what servers report. It also requires
+//! that every recovery returns all data that was durable. Non-voters never count towards a quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,11 +12,13 @@ use mokv::raft::ReadyNumber;
 use mokv::replica::PersistRequest;
 use mokv::types::{Configuration, Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
-/// The durable state of every server. Lost disks stay included, because their copies counted when entries were committed.
+/// The durable state of every server. Lost disks stay included, because their copies counted when
+/// entries were committed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DurabilityChecker {
     disks: BTreeMap<NodeId, DurableState>,
-    /// The state that each restarting server has recovered, but not yet made durable by its repairs.
+    /// The state that each restarting server has recovered, but not yet made durable by its
+    /// repairs.
     recovered: BTreeMap<NodeId, DurableState>,
 }
 
@@ -70,9 +73,13 @@ impl DurabilityChecker {
         durable.entries.clear();
     }
 
-    /// Checks that a follower's log is durable up to `index` when it acknowledges that index to the leader of `term`. `entry_term` is the term of the follower's entry at `index`, if it is known.
+    /// Checks that a follower's log is durable up to `index` when it acknowledges that index to the
+    /// leader of `term`. `entry_term` is the term of the follower's entry at `index`, if it is
+    /// known.
     ///
-    /// The entry may already have been replaced by one of a later term. A server that was paused handles the entries of two leaders at once, and writes only the resulting log. Its responses are sent after that write, so the effect is the same as if both logs had been written.
+    /// The entry may already have been replaced by one of a later term. A server that was paused
+    /// handles the entries of two leaders at once, and writes only the resulting log. Its responses
+    /// are sent after that write, so the effect is the same as if both logs had been written.
     pub(super) fn check_append_ack(
         &self,
         id: NodeId,
@@ -84,7 +91,8 @@ impl DurabilityChecker {
             return Err(format!("{id} acknowledges entry {index} but has written nothing"));
         };
 
-        let held = durable.get(index).is_some_and(|stamp| entry_term.is_none_or(|t| stamp.term == t));
+        let held =
+            durable.get(index).is_some_and(|stamp| entry_term.is_none_or(|t| stamp.term == t));
         let newest = durable.get(index.min(durable.last()));
         let is_replaced = newest.is_some_and(|stamp| stamp.term > term);
         if index <= durable.base || held || is_replaced {
@@ -96,7 +104,8 @@ impl DurabilityChecker {
         ))
     }
 
-    /// Checks that a server that acknowledges entries in `term` would recover with at least that term after a crash.
+    /// Checks that a server that acknowledges entries in `term` would recover with at least that
+    /// term after a crash.
     pub(super) fn check_term_is_durable(&self, id: NodeId, term: Term) -> Result<(), String> {
         let Some(durable) = self.disks.get(&id) else {
             return Err(format!("{id} answers in term {term} but has written nothing"));
@@ -109,10 +118,16 @@ impl DurabilityChecker {
     }
 
     /// Checks that a server that grants its vote to `candidate` in `term` has stored the vote.
-    pub(super) fn check_vote_is_durable(&self, id: NodeId, term: Term, candidate: NodeId) -> Result<(), String> {
+    pub(super) fn check_vote_is_durable(
+        &self,
+        id: NodeId,
+        term: Term,
+        candidate: NodeId,
+    ) -> Result<(), String> {
         let stored = self.disks.get(&id).map_or_default(|durable| durable.hard_state);
         let vote = HardState { term, vote: Some(candidate) };
-        // A later term on disk is also fine: the vote is then outdated, and the candidate rejects it.
+        // A later term on disk is also fine: the vote is then outdated, and the candidate rejects
+        // it.
         if stored == vote || stored.term > term {
             Ok(())
         } else {
@@ -147,11 +162,15 @@ impl DurabilityChecker {
         is_majority(configurations, |id| *id != absent && self.holds(*id, index, stamp))
     }
 
-    /// Returns the index of the last durable entry of server `id` that no write in flight will overwrite.
+    /// Returns the index of the last durable entry of server `id` that no write in flight will
+    /// overwrite.
     pub(super) fn last_durable_index(&self, id: NodeId) -> Index {
         let Some(durable) = self.disks.get(&id) else { return Index(0) };
-        let replaced =
-            durable.pending.iter().flat_map(|pending| &pending.entries).map(|(index, _)| index.prev());
+        let replaced = durable
+            .pending
+            .iter()
+            .flat_map(|pending| &pending.entries)
+            .map(|(index, _)| index.prev());
         replaced.fold(durable.last(), Index::min)
     }
 
@@ -160,7 +179,8 @@ impl DurabilityChecker {
         durable.is_some_and(|durable| index <= durable.base || durable.get(index) == Some(stamp))
     }
 
-    /// Checks that the recovery of server `id` returned everything that was durable. Writes that were in flight may be present or not.
+    /// Checks that the recovery of server `id` returned everything that was durable. Writes that
+    /// were in flight may be present or not.
     pub(super) fn check_recovery(
         &mut self,
         id: NodeId,
@@ -169,14 +189,17 @@ impl DurabilityChecker {
         entries: &[Entry],
     ) -> Result<(), String> {
         let known = self.disks.get(&id);
-        let result = known.map_or(Ok(()), |durable| durable.check_recovered(id, hard_state, snapshot, entries));
+        let result = known
+            .map_or(Ok(()), |durable| durable.check_recovered(id, hard_state, snapshot, entries));
         let entries = entries.iter().map(EntryStamp::of).collect();
-        let recovered = DurableState { hard_state, base: snapshot.index, entries, pending: VecDeque::new() };
+        let recovered =
+            DurableState { hard_state, base: snapshot.index, entries, pending: VecDeque::new() };
         self.recovered.insert(id, recovered);
         result
     }
 
-    /// Records that server `id` has completed its repairs after recovery, so the recovered state is now durable. Until then, another crash may still lose the writes that were in flight.
+    /// Records that server `id` has completed its repairs after recovery, so the recovered state is
+    /// now durable. Until then, another crash may still lose the writes that were in flight.
     pub(super) fn on_repaired(&mut self, id: NodeId) {
         if let Some(recovered) = self.recovered.remove(&id) {
             self.disks.insert(id, recovered);
@@ -184,7 +207,8 @@ impl DurabilityChecker {
     }
 }
 
-/// Returns whether the servers for which `holds` is true form a quorum in at least one of `configurations`.
+/// Returns whether the servers for which `holds` is true form a quorum in at least one of
+/// `configurations`.
 fn is_majority(configurations: &[Configuration], holds: impl Fn(&NodeId) -> bool) -> bool {
     let majority = |voters: &BTreeSet<NodeId>| {
         voters.is_empty() || voters.iter().filter(|id| holds(id)).count() > voters.len() / 2
@@ -225,7 +249,8 @@ impl DurableState {
             return Err(format!("{id} stored {:?} and recovered {hard_state:?}", self.hard_state));
         }
 
-        // A snapshot that conflicts with the log replaces the whole log (Raft §7), and may be durable before its completion is reported. The old entries after it must then be gone.
+        // A snapshot that conflicts with the log replaces the whole log (Raft §7), and may be
+        // durable before its completion is reported. The old entries after it must then be gone.
         let covered = self.get(snapshot.index);
         if covered.is_some_and(|stamp| stamp.term != snapshot.term) {
             let durable = self.get(snapshot.index.next());

@@ -1,4 +1,6 @@
-//! Checks that a leader steps down once a configuration in which it is not a voter is committed (Raft §6, "Cluster membership changes"). Until then it leads without counting itself. A learner may also lead as an interim leader, but only while its log has uncommitted entries.
+//! Checks that a leader steps down once a configuration in which it is not a voter is committed
+//! (Raft §6, "Cluster membership changes"). Until then it leads without counting itself. A learner
+//! may also lead as an interim leader, but only while its log has uncommitted entries.
 
 use mokv::raft::RaftSummary;
 use mokv::types::{Configuration, NodeId};

@@ -1,6 +1,8 @@
-//! Checks that no lease expires early: it must live for its TTL, counted from when the client sent the last renewal that was acknowledged.
+//! Checks that no lease expires early: it must live for its TTL, counted from when the client sent
+//! the last renewal that was acknowledged.
 //!
-//! All times are the simulation's true time. A member that lags behind may acknowledge a renewal after another member has applied the expiry, so the check runs on both events.
+//! All times are the simulation's true time. A member that lags behind may acknowledge a renewal
+//! after another member has applied the expiry, so the check runs on both events.
 
 use std::collections::BTreeMap;
 
@@ -26,10 +28,12 @@ impl LeaseChecker {
 
     fn check(&self, lease: i64) -> Result<(), String> {
         match (self.guaranteed_until_us.get(&lease), self.expired_us.get(&lease)) {
-            (Some(guaranteed_until_us), Some(expired_us)) if expired_us < guaranteed_until_us => Err(format!(
-                "lease {lease:x} expires {} ms early",
-                (guaranteed_until_us - expired_us) / 1_000
-            )),
+            (Some(guaranteed_until_us), Some(expired_us)) if expired_us < guaranteed_until_us => {
+                Err(format!(
+                    "lease {lease:x} expires {} ms early",
+                    (guaranteed_until_us - expired_us) / 1_000
+                ))
+            }
             _ => Ok(()),
         }
     }

@@ -1,11 +1,16 @@
-//! Checks the cleanup of cancelled lock calls. When a `Lock` or `Campaign` call ends without a grant, its member logs a *withdrawal*, which deletes the call's key from the lock's queue. No key may remain once all of its calls are withdrawn, and no withdrawal may delete the key of a granted lock.
+//! Checks the cleanup of cancelled lock calls. When a `Lock` or `Campaign` call ends without a
+//! grant, its member logs a *withdrawal*, which deletes the call's key from the lock's queue. No
+//! key may remain once all of its calls are withdrawn, and no withdrawal may delete the key of a
+//! granted lock.
 //!
 //! ```text
 //!   open ──┬─ the client gets the grant ───────────────────────────────────────────> granted
 //!          └─ ends without it ──> leaving ── the member has no withdrawal left ────> withdrawn
 //! ```
 //!
-//! If the member's process ends, its calls stay open or leaving for ever, and only the lease removes their keys. The same applies to calls made under a store format without claims. The check uses only the calls and the keys, not the store's record of claims.
+//! If the member's process ends, its calls stay open or leaving for ever, and only the lease
+//! removes their keys. The same applies to calls made under a store format without claims. The
+//! check uses only the calls and the keys, not the store's record of claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +30,11 @@ use mokv::types::NodeId;
 pub(super) struct LockChecker {
     /// The lock key of each call that has been neither granted nor withdrawn.
     calls: BTreeMap<SimRequestId, Bytes>,
-    /// For each running server, the calls that ended without a grant and still wait for their withdrawal.
+    /// For each running server, the calls that ended without a grant and still wait for their
+    /// withdrawal.
     leaving: BTreeMap<NodeId, Vec<SimRequestId>>,
-    /// The lock keys of all calls, each with its lease. A key is dropped when its lease no longer exists.
+    /// The lock keys of all calls, each with its lease. A key is dropped when its lease no longer
+    /// exists.
     keys: BTreeMap<Bytes, i64>,
     /// The lock keys for which a client was granted the lock, each with its create revision.
     granted: BTreeSet<(Bytes, i64)>,
@@ -67,7 +74,8 @@ impl LockChecker {
         self.check_not_withdrawn(version)
     }
 
-    /// Records that a call on server `member` has ended. A lock call without a grant now waits for its withdrawal.
+    /// Records that a call on server `member` has ended. A lock call without a grant now waits for
+    /// its withdrawal.
     pub(super) fn on_call_end(&mut self, member: NodeId, id: SimRequestId) {
         if self.calls.contains_key(&id) {
             self.leaving.entry(member).or_default().push(id);
@@ -78,7 +86,8 @@ impl LockChecker {
         self.leaving.remove(&member);
     }
 
-    /// Records that server `member` has no withdrawal left to log. If any of its calls were waiting for that, checks that they left no key behind.
+    /// Records that server `member` has no withdrawal left to log. If any of its calls were waiting
+    /// for that, checks that they left no key behind.
     pub(super) fn on_withdrawals_logged(
         &mut self,
         member: NodeId,
@@ -93,19 +102,26 @@ impl LockChecker {
         self.check_keys(model)
     }
 
-    /// Checks the lock keys after an entry was committed. `deleted` lists the keys that the entry's withdrawals deleted.
-    pub(super) fn on_commit(&mut self, deleted: &[KeyValue], model: &StoreModel) -> Result<(), String> {
+    /// Checks the lock keys after an entry was committed. `deleted` lists the keys that the entry's
+    /// withdrawals deleted.
+    pub(super) fn on_commit(
+        &mut self,
+        deleted: &[KeyValue],
+        model: &StoreModel,
+    ) -> Result<(), String> {
         self.deleted.extend(deleted.iter().map(incarnation_of));
         deleted.iter().try_for_each(|version| self.check_not_withdrawn(version))?;
         self.check_keys(model)
     }
 
-    /// Checks that every existing lock key was granted, or belongs to a call that is not withdrawn yet.
+    /// Checks that every existing lock key was granted, or belongs to a call that is not withdrawn
+    /// yet.
     fn check_keys(&mut self, model: &StoreModel) -> Result<(), String> {
         self.keys.retain(|_, lease| model.leases.contains_key(lease));
         for version in self.keys.keys().filter_map(|key| model.get(key, i64::MAX)) {
             let KeyValue { key, create_revision, .. } = version;
-            if !self.granted.contains(&incarnation_of(version)) && self.calls.values().all(|call_key| call_key != key)
+            if !self.granted.contains(&incarnation_of(version))
+                && self.calls.values().all(|call_key| call_key != key)
             {
                 return Err(format!(
                     "{key:?} of revision {create_revision} stays; all its calls were withdrawn"
@@ -118,13 +134,16 @@ impl LockChecker {
     fn check_not_withdrawn(&self, version: &KeyValue) -> Result<(), String> {
         let incarnation = incarnation_of(version);
         match self.granted.contains(&incarnation) && self.deleted.contains(&incarnation) {
-            true => Err(format!("a withdrawal deletes {incarnation:?}, which was granted the lock")),
+            true => {
+                Err(format!("a withdrawal deletes {incarnation:?}, which was granted the lock"))
+            }
             false => Ok(()),
         }
     }
 }
 
-/// Returns the key and its create revision, which distinguish it from earlier and later keys of the same name.
+/// Returns the key and its create revision, which distinguish it from earlier and later keys of the
+/// same name.
 fn incarnation_of(version: &KeyValue) -> (Bytes, i64) {
     (version.key.clone(), version.create_revision)
 }

@@ -1,7 +1,8 @@
 //! Log matching: two logs with an entry of the same index and term are equal up to this entry (Raft
 //! §5.3, figure 3).
 //!
-//! By induction, it is enough to check that an index and a term determine the same entry, and the same term of the previous entry, on all servers.
+//! By induction, it is enough to check that an index and a term determine the same entry, and the
+//! same term of the previous entry, on all servers.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ pub(super) struct LogMatchingChecker {
 }
 
 impl LogMatchingChecker {
-    /// Returns the log that ends with the entry at `index` and `term`, without the entries in the cluster's initial snapshot.
+    /// Returns the log that ends with the entry at `index` and `term`, without the entries in the
+    /// cluster's initial snapshot.
     pub(super) fn up_to(&self, index: Index, term: Term) -> Vec<&Entry> {
         let entries = std::iter::successors(self.written.get(&(index, term)), |(entry, before)| {
             self.written.get(&(entry.index().prev(), (*before)?))
@@ -25,7 +27,8 @@ impl LogMatchingChecker {
         entries
     }
 
-    /// Checks consecutive entries that a server writes against those that any server wrote before. `before` is the term of the preceding entry, if it is known.
+    /// Checks consecutive entries that a server writes against those that any server wrote before.
+    /// `before` is the term of the preceding entry, if it is known.
     pub(super) fn check_write(
         &mut self,
         mut before: Option<Term>,

@@ -1,4 +1,6 @@
-//! Checks the members that are managed through etcd's member API. A member entry that `MemberAdd` reserved is claimed by only one server. A learner votes only after `MemberPromote`. The server of a removed member cannot rejoin until it is added again.
+//! Checks the members that are managed through etcd's member API. A member entry that `MemberAdd`
+//! reserved is claimed by only one server. A learner votes only after `MemberPromote`. The server
+//! of a removed member cannot rejoin until it is added again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,9 +74,12 @@ impl MemberListChecker {
         {
             let url = [format!("http://{}", member.peer_addr)];
             let spellings = [url[0].clone(), url[0].replace(":8401", ".lan:8401")];
-            let is_listed =
-                last.member_list.entries.iter().any(|entry| urls_overlap(&entry.peer_urls, &spellings))
-                    || last.members.values().any(|other| other.name == member.name);
+            let is_listed = last
+                .member_list
+                .entries
+                .iter()
+                .any(|entry| urls_overlap(&entry.peer_urls, &spellings))
+                || last.members.values().any(|other| other.name == member.name);
             if last.member_list.bans_any(&url) && !is_listed {
                 return Err(format!("{node} joins at the URL of a removed member"));
             }

@@ -1,46 +1,50 @@
-//! The safety invariants that the simulator checks after every step of a run, with one property per file.
+//! The safety invariants that the simulator checks after every step of a run, with one property per
+//! file.
 //!
-//! The simulator reports the actions of each server to the [`InvariantChecker`], which keeps its own records of writes, leaders and commits. Where possible, the checks use these records instead of what a server reports about itself. A run can have several clusters, and each has its own records (see `clusters`).
+//! The simulator reports the actions of each server to the [`InvariantChecker`], which keeps its
+//! own records of writes, leaders and commits. Where possible, the checks use these records instead
+//! of what a server reports about itself. A run can have several clusters, and each has its own
+//! records (see `clusters`).
 
 mod access;
 mod apply_ahead;
-mod responses;
 mod calls;
 mod clusters;
 mod completeness;
-mod last_copy;
+mod configurations;
+mod coverage;
 mod durability;
 mod election;
-mod voter_floor;
-mod configurations;
+mod last_copy;
 mod leader_membership;
 mod leases;
 mod locks;
 mod log_matching;
+mod member_list;
 mod monotonic;
 mod one_change;
 mod overlap;
 mod removed;
-mod member_list;
-mod coverage;
+mod responses;
 mod state_machine;
+mod voter_floor;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::model::StoreModel;
 use super::foreign_peer::FOREIGN_PEER_ID;
+use super::model::StoreModel;
 use super::violation::{CheckedProperty, PropertyViolation};
 use access::AccessChecker;
-use responses::ResponseChecker;
-use clusters::{DirectoryId, ClusterOrigin};
+use clusters::{ClusterOrigin, DirectoryId};
 pub(crate) use clusters::{ClusterPoint, id_of_copy};
+use configurations::LoggedConfigurations;
+pub use coverage::{CoverageCounters, Seen};
 use durability::DurabilityChecker;
 use election::ElectionChecker;
-use voter_floor::VoterFloorChecker;
-use configurations::LoggedConfigurations;
 use leases::LeaseChecker;
 use locks::LockChecker;
 use log_matching::LogMatchingChecker;
+use member_list::MemberListChecker;
 use mokv::gossip::GossipMember;
 use mokv::raft::{RaftMessage, RaftSummary, ReadyNumber, RoleName};
 use mokv::replica::{PeerMessage, PersistRequest, Replica};
@@ -50,9 +54,9 @@ use mokv::types::{
 };
 use monotonic::MonotonicityChecker;
 use removed::RemovalChecker;
-use member_list::MemberListChecker;
-pub use coverage::{CoverageCounters, Seen};
+use responses::ResponseChecker;
 use state_machine::StateMachineChecker;
+use voter_floor::VoterFloorChecker;
 
 /// Identifies an entry for comparison: its term and its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,22 +69,27 @@ pub(super) struct EntryStamp {
 #[derive(Clone, Debug, Default)]
 pub(super) struct InvariantChecker {
     violation: Option<PropertyViolation>,
-    /// If set, only a violation of the property with this name ends the run. Mutation testing uses this.
+    /// If set, only a violation of the property with this name ends the run. Mutation testing uses
+    /// this.
     pub(super) target_property: Option<String>,
     /// The first violation of a property other than `target_property`. It did not end the run.
     pub(super) other_violation: Option<PropertyViolation>,
     pub(super) counts: CoverageCounters,
-    /// Whether no operator supervises the servers. Wiped machines then restart with unchanged flags, and may bootstrap a new cluster if they reach no member.
+    /// Whether no operator supervises the servers. Wiped machines then restart with unchanged
+    /// flags, and may bootstrap a new cluster if they reach no member.
     pub(super) is_unattended: bool,
     /// The clusters whose data the operator has started with `force-new-cluster`.
     pub(super) forced: BTreeSet<ClusterId>,
-    /// For each member on which a forced recovery was started, the highest revision that had been used at its first attempt.
+    /// For each member on which a forced recovery was started, the highest revision that had been
+    /// used at its first attempt.
     pub(super) used_before_force: BTreeMap<NodeId, Revision>,
-    /// Whether the wall clocks may be skewed. Revision bumps are derived from them, and then need not increase.
+    /// Whether the wall clocks may be skewed. Revision bumps are derived from them, and then need
+    /// not increase.
     has_clock_skew: bool,
     /// The number of snapshots that servers have installed.
     pub(super) snapshot_install_count: u64,
-    /// Dead voters may be removed as long as at least this many voters remain. `None` forbids their removal.
+    /// Dead voters may be removed as long as at least this many voters remain. `None` forbids their
+    /// removal.
     min_voters: Option<usize>,
     /// The records of the cluster whose server is currently running, moved out of `clusters`.
     current: ClusterRecords,
@@ -98,13 +107,17 @@ pub(super) struct InvariantChecker {
     cluster_indexes: BTreeMap<NodeId, usize>,
     /// The servers that have ever belonged to a cluster.
     joined: BTreeSet<NodeId>,
-    /// The servers whose removal from the voters is legitimate, because they asked to leave or lost their data.
+    /// The servers whose removal from the voters is legitimate, because they asked to leave or lost
+    /// their data.
     removable: BTreeSet<NodeId>,
-    /// The servers that have been configured as non-voters ever since they started with an empty disk.
+    /// The servers that have been configured as non-voters ever since they started with an empty
+    /// disk.
     non_voters: BTreeSet<NodeId>,
-    /// The servers that are bootstrapping a cluster, each with its initial hard state and first entry.
+    /// The servers that are bootstrapping a cluster, each with its initial hard state and first
+    /// entry.
     bootstrapping: BTreeMap<NodeId, (HardState, Entry)>,
-    /// The last durable index of each server at the time the operator copied its directory. The original server may append more entries afterwards.
+    /// The last durable index of each server at the time the operator copied its directory. The
+    /// original server may append more entries afterwards.
     copied: BTreeMap<NodeId, Index>,
     /// The data directory of each server.
     directories: BTreeMap<NodeId, DirectoryId>,
@@ -119,7 +132,8 @@ pub(crate) struct ClusterRecords {
     id: Option<ClusterId>,
     /// The index of the [`ClusterOrigin`] that created the cluster.
     origin: usize,
-    /// The bumped revision of the cluster's initial snapshot. `None` if there was no bump, or no server has loaded the snapshot yet.
+    /// The bumped revision of the cluster's initial snapshot. `None` if there was no bump, or no
+    /// server has loaded the snapshot yet.
     bumped_to: Option<Revision>,
     /// The compacted revision of the cluster's initial snapshot, once a server has loaded it.
     first_compacted: Option<Revision>,
@@ -151,9 +165,11 @@ impl ClusterRecords {
 }
 
 impl InvariantChecker {
-    /// Creates the checker for a run. Dead voters may be removed as long as at least `min_voters` voters remain.
+    /// Creates the checker for a run. Dead voters may be removed as long as at least `min_voters`
+    /// voters remain.
     pub(super) fn new(min_voters: Option<usize>, has_clock_skew: bool) -> InvariantChecker {
-        let mut checker = InvariantChecker { min_voters, has_clock_skew, ..InvariantChecker::default() };
+        let mut checker =
+            InvariantChecker { min_voters, has_clock_skew, ..InvariantChecker::default() };
         checker.expect_bootstrap();
         checker.current = std::mem::take(&mut checker.clusters[0]);
         checker
@@ -171,7 +187,8 @@ impl InvariantChecker {
         first.get_or_insert(PropertyViolation { property, detail });
     }
 
-    /// Records that server `id` has made its repairs after recovery durable, and begins to send messages.
+    /// Records that server `id` has made its repairs after recovery durable, and begins to send
+    /// messages.
     pub(super) fn on_running(&mut self, id: NodeId) {
         self.bootstrapping.remove(&id);
         self.select(self.cluster_index_of(id));
@@ -197,8 +214,9 @@ impl InvariantChecker {
         }
 
         let term = summary.hard_state.term;
-        let elected =
-            before.is_none_or(|previous| previous.role != RoleName::Leader || previous.hard_state.term != term);
+        let elected = before.is_none_or(|previous| {
+            previous.role != RoleName::Leader || previous.hard_state.term != term
+        });
         if elected {
             let safe = self.current.elections.check_leader(id, term);
             self.report_if_err(CheckedProperty::ElectionSafety, safe);
@@ -214,7 +232,12 @@ impl InvariantChecker {
     }
 
     /// Checks a log write of server `id` when it is submitted to the disk.
-    pub(super) fn on_persist_submitted<R>(&mut self, id: NodeId, persist: &PersistRequest, replica: &Replica<R>) {
+    pub(super) fn on_persist_submitted<R>(
+        &mut self,
+        id: NodeId,
+        persist: &PersistRequest,
+        replica: &Replica<R>,
+    ) {
         let raft = replica.raft();
         if let Some(first) = persist.entries.first() {
             let before = raft.term_at(first.index().prev());
@@ -260,13 +283,17 @@ impl InvariantChecker {
         let PeerMessage::Raft(message) = message else { return };
         let checked = match message {
             RaftMessage::Appended { match_index, term } => {
-                // An acknowledgement from an earlier term may refer to entries that have since been replaced, so compare the entry's term only for the current term.
+                // An acknowledgement from an earlier term may refer to entries that have since been
+                // replaced, so compare the entry's term only for the current term.
                 let is_current = *term == replica.raft().summary().hard_state.term;
                 let entry_term = replica.raft().term_at(*match_index).filter(|_| is_current);
-                let durable = self.current.durability.check_append_ack(id, *term, *match_index, entry_term);
+                let durable =
+                    self.current.durability.check_append_ack(id, *term, *match_index, entry_term);
                 durable.and_then(|()| self.current.durability.check_term_is_durable(id, *term))
             }
-            RaftMessage::VoteReply { term, granted: true } => self.current.durability.check_vote_is_durable(id, *term, to),
+            RaftMessage::VoteReply { term, granted: true } => {
+                self.current.durability.check_vote_is_durable(id, *term, to)
+            }
             _ => Ok(()),
         };
         self.report_if_err(CheckedProperty::Durability, checked);
@@ -292,7 +319,8 @@ impl InvariantChecker {
 
             let rejected = std::mem::take(&mut self.current.responses.model.rejected);
             rejected.iter().for_each(|_| self.counts.add(Seen::RejectedCommand));
-            let access_result = self.current.access.check_entry(entry, &rejected, &self.current.responses.model);
+            let access_result =
+                self.current.access.check_entry(entry, &rejected, &self.current.responses.model);
             self.report_if_err(CheckedProperty::Access, access_result);
 
             self.check_withdrawals();
@@ -301,29 +329,42 @@ impl InvariantChecker {
                 self.report_if_err(CheckedProperty::Leases, in_time);
             }
 
-            // The follower that applies the entry may have another configuration than the leader used to commit it, so accept the adjacent configurations too.
+            // The follower that applies the entry may have another configuration than the leader
+            // used to commit it, so accept the adjacent configurations too.
             let configuration = self.current.configurations.around(replica.raft().configuration());
-            let durable = self.current.durability.check_commit(entry.index(), stamp, &configuration);
+            let durable =
+                self.current.durability.check_commit(entry.index(), stamp, &configuration);
             self.report_if_err(CheckedProperty::Durability, durable);
         }
 
         if entry.kind() == EntryKind::Configuration {
             let configuration = Configuration::decode(entry.body())
                 .expect("an entry that was applied passed its checks");
-            let floor_result = self.current.voter_floor.check_commit(entry.index(), &configuration, &self.removable);
+            let floor_result = self.current.voter_floor.check_commit(
+                entry.index(),
+                &configuration,
+                &self.removable,
+            );
             self.report_if_err(CheckedProperty::VotersFloor, floor_result);
             self.check_non_voters(&configuration);
             if is_first {
                 let removal_result = self.current.removed.check_commit(&configuration);
                 self.report_if_err(CheckedProperty::Removal, removal_result);
-                let member_list_result = self.current.member_list.check_commit(&configuration, &mut self.counts);
+                let member_list_result =
+                    self.current.member_list.check_commit(&configuration, &mut self.counts);
                 self.report_if_err(CheckedProperty::ManagedMembers, member_list_result);
             }
         }
     }
 
-    /// Records the `non-voter` setting of a starting server. One that starts empty as a non-voter must never vote. One that already has data may be a voter, and may then be demoted.
-    pub(super) fn record_non_voter_setting(&mut self, id: NodeId, is_non_voter: bool, is_empty: bool) {
+    /// Records the `non-voter` setting of a starting server. One that starts empty as a non-voter
+    /// must never vote. One that already has data may be a voter, and may then be demoted.
+    pub(super) fn record_non_voter_setting(
+        &mut self,
+        id: NodeId,
+        is_non_voter: bool,
+        is_empty: bool,
+    ) {
         if !is_non_voter {
             self.non_voters.remove(&id);
         } else if is_empty {
@@ -334,31 +375,46 @@ impl InvariantChecker {
         }
     }
 
-    /// Checks that no non-voter is listed as a voter. Otherwise its disk would count towards the majority in the durability check.
+    /// Checks that no non-voter is listed as a voter. Otherwise its disk would count towards the
+    /// majority in the durability check.
     fn check_non_voters(&mut self, configuration: &Configuration) {
         if let Some(id) = self.non_voters.iter().find(|id| configuration.is_voter(**id)) {
-            self.report(CheckedProperty::ManagedMembers, format!("the non-voter {id} counts for the quorum"));
+            self.report(
+                CheckedProperty::ManagedMembers,
+                format!("the non-voter {id} counts for the quorum"),
+            );
         }
     }
 
     fn check_withdrawals(&mut self) {
         let mut deleted = Vec::new();
         for (version, is_deleted) in std::mem::take(&mut self.current.responses.model.withdrawn) {
-            self.counts.add(if is_deleted { Seen::WithdrawnKey } else { Seen::KeyKeptAfterWithdrawal });
+            self.counts.add(if is_deleted {
+                Seen::WithdrawnKey
+            } else {
+                Seen::KeyKeptAfterWithdrawal
+            });
             deleted.extend(is_deleted.then_some(version));
         }
         let checked = self.current.locks.on_commit(&deleted, &self.current.responses.model);
         self.report_if_err(CheckedProperty::Locks, checked);
     }
 
-    /// Checks that the store of server `id` has the same hash after entry `index` as the store of any other server.
+    /// Checks that the store of server `id` has the same hash after entry `index` as the store of
+    /// any other server.
     pub(super) fn check_state_hash(&mut self, id: NodeId, index: Index, hash: StateHash) {
         let same = self.current.state_machine.check_hash(id, index, hash);
         self.report_if_err(CheckedProperty::StateMachineSafety, same);
     }
 
-    /// Checks a gossip update that server `id` accepted: `member` must exist and belong to this cluster, and the update must not be older than the previous one.
-    pub(super) fn on_gossip_update(&mut self, id: NodeId, member: &GossipMember, has_cluster: bool) {
+    /// Checks a gossip update that server `id` accepted: `member` must exist and belong to this
+    /// cluster, and the update must not be older than the previous one.
+    pub(super) fn on_gossip_update(
+        &mut self,
+        id: NodeId,
+        member: &GossipMember,
+        has_cluster: bool,
+    ) {
         if member.id == FOREIGN_PEER_ID && has_cluster {
             let detail = format!("{id} knows a member of another cluster");
             self.report(CheckedProperty::Membership, detail);
@@ -371,9 +427,12 @@ impl InvariantChecker {
         self.report_if_err(CheckedProperty::Membership, newer);
     }
 
-    /// Returns whether the cluster has committed an entry, and therefore survives the loss of a disk. Before that, only the server that created the cluster may have the first entry, and no write has been acknowledged.
+    /// Returns whether the cluster has committed an entry, and therefore survives the loss of a
+    /// disk. Before that, only the server that created the cluster may have the first entry, and no
+    /// write has been acknowledged.
     pub(super) fn is_bootstrapped(&self) -> bool {
-        self.committed_count() > u64::from(self.origins[self.active_records().origin].source.is_some())
+        self.committed_count()
+            > u64::from(self.origins[self.active_records().origin].source.is_some())
     }
 
     /// Allows server `id` to be removed from the voters, for example because it asked to leave.
@@ -381,7 +440,8 @@ impl InvariantChecker {
         self.removable.insert(id);
     }
 
-    /// Allows the learner with member id `id` to become a voter, because its promotion was requested through the API.
+    /// Allows the learner with member id `id` to become a voter, because its promotion was
+    /// requested through the API.
     pub(super) fn allow_promotion(&mut self, id: u64) {
         self.select(self.active_cluster);
         self.current.member_list.allow_promotion(id);
@@ -392,7 +452,8 @@ impl InvariantChecker {
         self.records(self.cluster_index_of(id)).member_list.is_removed_by_api(id)
     }
 
-    /// Records that server `id` lost its disk. The configurations in its log can then no longer take effect.
+    /// Records that server `id` lost its disk. The configurations in its log can then no longer
+    /// take effect.
     pub(super) fn on_disk_lost(&mut self, id: NodeId) {
         self.allow_removal(id);
         self.select(self.cluster_index_of(id));
@@ -404,7 +465,8 @@ impl InvariantChecker {
         self.records(self.cluster_index_of(id)).state_machine.last().0
     }
 
-    /// Returns whether the cluster has committed more than `committed` entries, and a majority that excludes server `id` has the last one on disk.
+    /// Returns whether the cluster has committed more than `committed` entries, and a majority that
+    /// excludes server `id` has the last one on disk.
     pub(super) fn has_advanced_without(&self, id: NodeId, committed: u64) -> bool {
         let current = self.records(self.cluster_index_of(id));
         let last = current.state_machine.last_before(mokv::types::Term(u64::MAX));
@@ -414,7 +476,8 @@ impl InvariantChecker {
         })
     }
 
-    /// Records that a client may rely on `lease` until `until_us`, and checks that it has not expired earlier.
+    /// Records that a client may rely on `lease` until `until_us`, and checks that it has not
+    /// expired earlier.
     pub(super) fn on_lease_acknowledged(&mut self, lease: i64, until_us: u64) {
         self.select(self.active_cluster);
         let in_time = self.current.leases.on_acknowledged(lease, until_us);
@@ -426,7 +489,8 @@ impl InvariantChecker {
         &self.active_records().responses.model
     }
 
-    /// Returns the revisions that neither an operation in the history nor the format upgrade accounts for.
+    /// Returns the revisions that neither an operation in the history nor the format upgrade
+    /// accounts for.
     pub(super) fn unrecorded_revisions(&self) -> &[Revision] {
         &self.active_records().responses.unrecorded_revisions
     }
@@ -441,7 +505,8 @@ impl InvariantChecker {
         self.active_records().state_machine.last().0
     }
 
-    /// Returns the configurations that may be in effect on some server: the last committed one, and all later ones in any log.
+    /// Returns the configurations that may be in effect on some server: the last committed one, and
+    /// all later ones in any log.
     pub(super) fn possible_configurations(&self) -> Vec<Configuration> {
         self.active_records().possible_configurations()
     }

@@ -13,12 +13,15 @@ pub(super) struct MonotonicityChecker {
     last_commit: Index,
     commits: BTreeMap<NodeId, Index>,
     votes: BTreeMap<NodeId, (Term, Option<NodeId>)>,
-    /// The incarnation and gossip state of each member, keyed by the observing server and the member.
+    /// The incarnation and gossip state of each member, keyed by the observing server and the
+    /// member.
     members: BTreeMap<(NodeId, NodeId), (u64, GossipState)>,
 }
 
 impl MonotonicityChecker {
-    /// Resets the records of a restarted server, because its commit index and its gossip view are not stored on disk. Its vote may be lost too, if it was neither durable nor sent; `durability` checks that.
+    /// Resets the records of a restarted server, because its commit index and its gossip view are
+    /// not stored on disk. Its vote may be lost too, if it was neither durable nor sent;
+    /// `durability` checks that.
     pub(super) fn on_restart(&mut self, id: NodeId) {
         self.commits.remove(&id);
         self.votes.remove(&id);
@@ -35,8 +38,13 @@ impl MonotonicityChecker {
         self.last_commit
     }
 
-    /// Checks that the incarnation and state which server `id` now has for `member` are not older than the previous ones.
-    pub(super) fn check_gossip_update(&mut self, id: NodeId, member: &GossipMember) -> Result<(), String> {
+    /// Checks that the incarnation and state which server `id` now has for `member` are not older
+    /// than the previous ones.
+    pub(super) fn check_gossip_update(
+        &mut self,
+        id: NodeId,
+        member: &GossipMember,
+    ) -> Result<(), String> {
         let now = (member.incarnation, member.state);
         match self.members.insert((id, member.id), now) {
             Some(known) if now < known => {
@@ -46,7 +54,8 @@ impl MonotonicityChecker {
         }
     }
 
-    /// Checks that the commit index and the term of server `id` have not decreased, and that its vote has not changed within a term.
+    /// Checks that the commit index and the term of server `id` have not decreased, and that its
+    /// vote has not changed within a term.
     pub(super) fn check_step(&mut self, id: NodeId, summary: RaftSummary) -> Result<(), String> {
         let commit = self.commits.entry(id).or_default();
         if summary.commit < *commit {

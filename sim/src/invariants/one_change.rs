@@ -5,7 +5,8 @@
 use super::configurations::LoggedConfigurations;
 use mokv::types::{Entry, Index, NodeId, Term};
 
-/// Checks that the log of leader `id` has at most one uncommitted configuration. `commit` is the highest commit index on any server, which may be ahead of the leader's own.
+/// Checks that the log of leader `id` has at most one uncommitted configuration. `commit` is the
+/// highest commit index on any server, which may be ahead of the leader's own.
 pub(super) fn check_leader(
     configurations: &LoggedConfigurations,
     id: NodeId,
@@ -19,7 +20,8 @@ pub(super) fn check_leader(
     }
 }
 
-/// Checks that a leader appends the configuration `entry` only after it has committed an entry of its own term. `commit_term` is the term of its last committed entry.
+/// Checks that a leader appends the configuration `entry` only after it has committed an entry of
+/// its own term. `commit_term` is the term of its last committed entry.
 pub(super) fn check_proposal(entry: &Entry, commit_term: Option<Term>) -> Result<(), String> {
     if commit_term.is_none_or(|term| term == entry.term()) {
         Ok(())

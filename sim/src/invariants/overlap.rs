@@ -37,7 +37,8 @@ pub(super) fn check(before: &Configuration, after: &Configuration) -> Result<(),
     Ok(())
 }
 
-/// Returns whether the bit mask `chosen` contains more than half of the bit mask `voters`; true if `voters` is empty.
+/// Returns whether the bit mask `chosen` contains more than half of the bit mask `voters`; true if
+/// `voters` is empty.
 fn is_majority(chosen: u32, voters: u32) -> bool {
     voters == 0 || (chosen & voters).count_ones() > voters.count_ones() / 2
 }

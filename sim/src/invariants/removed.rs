@@ -1,10 +1,12 @@
-//! Checks that a removed server never becomes a member again. After the removal, the other members may have discarded their knowledge of what it stored.
+//! Checks that a removed server never becomes a member again. After the removal, the other members
+//! may have discarded their knowledge of what it stored.
 
 use std::collections::BTreeSet;
 
 use mokv::types::{Configuration, NodeId};
 
-/// The members of the last committed configuration, and the servers that were removed from earlier ones.
+/// The members of the last committed configuration, and the servers that were removed from earlier
+/// ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RemovalChecker {
     members: BTreeSet<NodeId>,

@@ -1,13 +1,16 @@
-//! Checks every response against a [model](crate::model) of the store. A write must return the result that the model computed for its command. A linearizable read must be served from a store that has every entry committed before the read arrived.
+//! Checks every response against a [model](crate::model) of the store. A write must return the
+//! result that the model computed for its command. A linearizable read must be served from a store
+//! that has every entry committed before the read arrived.
 //!
-//! This also finds wrong responses that the linearizability checker would miss, because no other operation contradicts them.
+//! This also finds wrong responses that the linearizability checker would miss, because no other
+//! operation contradicts them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
 
-use crate::history::{ClientCall, CallResult, WorkloadValue};
+use crate::history::{CallResult, ClientCall, WorkloadValue};
 use crate::model::{StoreModel, header};
 use crate::requests::is_generated;
 use crate::values::{decode, decode_key, decode_only, decode_value};
@@ -17,7 +20,7 @@ use mokv::proto::etcdserverpb::response_op::Response;
 use mokv::proto::etcdserverpb::{
     self as pb, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use mokv::service::{Error, WriteOutcome, PrefixQuotaError, Request};
+use mokv::service::{Error, PrefixQuotaError, Request, WriteOutcome};
 use mokv::store::{ApplyOutcome, CommandEffect, StoreError, is_read_only};
 use mokv::types::{Command, Entry, Index, Revision};
 
@@ -25,17 +28,21 @@ use mokv::types::{Command, Entry, Index, Revision};
 #[derive(Clone, Debug, Default)]
 pub(super) struct ResponseChecker {
     pub(super) model: StoreModel,
-    /// For each request: the last index that any server had applied when the request arrived, and the revision at that index.
+    /// For each request: the last index that any server had applied when the request arrived, and
+    /// the revision at that index.
     arrivals: BTreeMap<SimRequestId, (Index, i64)>,
     /// The committed single-key writes of the workload, by revision.
     changes: BTreeMap<Revision, ClientCall>,
-    /// The values of all committed `Set`s. Clients send each value once, so a repeat means that a write was applied twice.
+    /// The values of all committed `Set`s. Clients send each value once, so a repeat means that a
+    /// write was applied twice.
     values: BTreeSet<WorkloadValue>,
     /// The revision that the format upgrade consumed. No client operation accounts for it.
     pub(super) upgrade_revision: Option<Revision>,
-    /// The other revisions that no operation in the history accounts for, such as those of leases and locks.
+    /// The other revisions that no operation in the history accounts for, such as those of leases
+    /// and locks.
     pub(super) unrecorded_revisions: Vec<Revision>,
-    /// The expected result of each committed transaction, keyed by its encoded request. Clients send each transaction once.
+    /// The expected result of each committed transaction, keyed by its encoded request. Clients
+    /// send each transaction once.
     txns: BTreeMap<Vec<u8>, ApplyOutcome>,
 }
 
@@ -44,14 +51,17 @@ impl ResponseChecker {
         ResponseChecker { model, ..ResponseChecker::default() }
     }
 
-    /// Applies the commands of a newly committed entry to the model. Call it once, when the first server applies the entry. Fails if a write is applied twice.
+    /// Applies the commands of a newly committed entry to the model. Call it once, when the first
+    /// server applies the entry. Fails if a write is applied twice.
     pub(super) fn on_commit(&mut self, entry: &Entry) -> Result<(), String> {
         for command in entry.commands().map_while(Result::ok) {
             let before = self.model.revision();
             let applied = self.model.apply(&command);
-            let command = if let Command::AsUser(_, command) = command { *command } else { command };
+            let command =
+                if let Command::AsUser(_, command) = command { *command } else { command };
             match (&command, recorded_write(&command)) {
-                // A command that failed authorization does not count as applied: the member may propose it again with another user.
+                // A command that failed authorization does not count as applied: the member may
+                // propose it again with another user.
                 _ if matches!(applied.result, Err(StoreError::Auth(_))) => {}
                 (Command::Txn(request), _) if is_generated(request) => {
                     if self.txns.insert(request.encode_to_vec(), applied).is_some() {
@@ -78,7 +88,11 @@ impl ResponseChecker {
     }
 
     /// Checks that a store with the entries up to `applied` may serve a linearizable read.
-    pub(super) fn check_linearizable_read(&self, request: SimRequestId, applied: Index) -> Result<(), String> {
+    pub(super) fn check_linearizable_read(
+        &self,
+        request: SimRequestId,
+        applied: Index,
+    ) -> Result<(), String> {
         match self.arrivals[&request] {
             (committed, _) if applied < committed => Err(format!(
                 "read {} is served from entry {applied}; {committed} was committed before",
@@ -99,16 +113,24 @@ impl ResponseChecker {
         let (_, floor) = self.arrivals[&id];
         let result = match result {
             Ok(messages) => Ok(messages),
-            Err(error @ Error::Store(StoreError::Auth(_))) => return self.check_failure(request, &error),
+            Err(error @ Error::Store(StoreError::Auth(_))) => {
+                return self.check_failure(request, &error);
+            }
             Err(Error::Store(error)) => Err(error),
-            Err(Error::PrefixQuotaExceeded(rejection)) => Err(self.quota_error(request, *rejection)?),
+            Err(Error::PrefixQuotaExceeded(rejection)) => {
+                Err(self.quota_error(request, *rejection)?)
+            }
             Err(Error::KeyNotFound) => return Ok(CallResult::Read(None)),
-            Err(error) if error.outcome() == WriteOutcome::Unknown => return Ok(CallResult::Unknown),
+            Err(error) if error.outcome() == WriteOutcome::Unknown => {
+                return Ok(CallResult::Unknown);
+            }
             Err(error) => return self.check_failure(request, &error),
         };
 
         match (request, result) {
-            (Request::Txn(txn), Ok(messages)) => self.check_txn(txn, Ok(decode_only(&messages)?), floor),
+            (Request::Txn(txn), Ok(messages)) => {
+                self.check_txn(txn, Ok(decode_only(&messages)?), floor)
+            }
             (Request::Txn(txn), Err(error)) => self.check_txn(txn, Err(error), floor),
             (Request::Range(range), Ok(messages)) => {
                 self.check_range(call, range, decode_only(&messages)?, floor)
@@ -132,10 +154,17 @@ impl ResponseChecker {
         }
     }
 
-    /// Converts a quota rejection into the store error that the model expects. If the rejection omits the usage figures, only its prefix can be checked.
-    fn quota_error(&self, request: &Request, rejection: PrefixQuotaError) -> Result<StoreError, String> {
+    /// Converts a quota rejection into the store error that the model expects. If the rejection
+    /// omits the usage figures, only its prefix can be checked.
+    fn quota_error(
+        &self,
+        request: &Request,
+        rejection: PrefixQuotaError,
+    ) -> Result<StoreError, String> {
         let prefix = match rejection {
-            PrefixQuotaError::WithUsage(quota) => return Ok(StoreError::PrefixQuotaExceeded(quota.into())),
+            PrefixQuotaError::WithUsage(quota) => {
+                return Ok(StoreError::PrefixQuotaExceeded(quota.into()));
+            }
             PrefixQuotaError::PrefixOnly(prefix) => prefix,
         };
         let expected = match request {
@@ -160,7 +189,8 @@ impl ResponseChecker {
         }
     }
 
-    /// Checks the response to a range read. `floor` is the revision that was committed when the request arrived.
+    /// Checks the response to a range read. `floor` is the revision that was committed when the
+    /// request arrived.
     fn check_range(
         &self,
         call: ClientCall,
@@ -184,7 +214,9 @@ impl ResponseChecker {
         Ok(CallResult::Read(found))
     }
 
-    /// Checks the result of a transaction. A read-only one must match the model at some revision from `floor` on. Any other must match the result that the model computed when it was committed.
+    /// Checks the result of a transaction. A read-only one must match the model at some revision
+    /// from `floor` on. Any other must match the result that the model computed when it was
+    /// committed.
     fn check_txn(
         &mut self,
         request: &TxnRequest,
@@ -198,7 +230,9 @@ impl ResponseChecker {
 
         if is_read_only(request) {
             let mut revisions = floor..=self.model.revision();
-            if !revisions.any(|revision| fits(revision) && self.model.may_read(request, &result, revision)) {
+            if !revisions
+                .any(|revision| fits(revision) && self.model.may_read(request, &result, revision))
+            {
                 return Err(format!(
                     "no revision from {floor} on gives {result:?} at {at:?} for {request:?}"
                 ));
@@ -208,10 +242,13 @@ impl ResponseChecker {
 
         let result = result.map(|response| CommandEffect::Txn(Box::new(response)));
         let expected = self.txns.get(&request.encode_to_vec());
-        if !expected.is_some_and(|applied| applied.result == result && fits(applied.revision.0.cast_signed())) {
+        if !expected.is_some_and(|applied| {
+            applied.result == result && fits(applied.revision.0.cast_signed())
+        }) {
             return Err(format!("{request:?} returns {result:?} at {at:?}, not {expected:?}"));
         }
-        Ok(written.map_or(CallResult::Read(None), |at| CallResult::Written(Revision(at.cast_unsigned()))))
+        Ok(written
+            .map_or(CallResult::Read(None), |at| CallResult::Written(Revision(at.cast_unsigned()))))
     }
 }
 
@@ -229,14 +266,14 @@ fn decode_result(request: &Request, messages: &[Bytes]) -> Result<CallResult, St
             if !all.is_sorted_by(|one, next| one.key < next.key) {
                 return Err("a list repeats a key, or is out of order".to_owned());
             }
-            let listed =
-                all.iter().filter_map(|response| Some((decode_key(response.key.as_bytes())?, to_entry(response))));
+            let listed = all.iter().filter_map(|response| {
+                Some((decode_key(response.key.as_bytes())?, to_entry(response)))
+            });
             return Ok(CallResult::Listed(listed.collect()));
         }
         Request::Set(_) => (true, decode_only::<api::SetResponse>(messages)?.revision),
-        Request::Delete(_) => {
-            decode_only(messages).map(|response: api::DeleteResponse| (response.deleted, response.revision))?
-        }
+        Request::Delete(_) => decode_only(messages)
+            .map(|response: api::DeleteResponse| (response.deleted, response.revision))?,
         Request::Put(_) => {
             (true, revision_of(decode_only::<pb::PutResponse>(messages)?.header).cast_unsigned())
         }
@@ -249,7 +286,8 @@ fn decode_result(request: &Request, messages: &[Bytes]) -> Result<CallResult, St
     Ok(if is_written { CallResult::Written(Revision(revision)) } else { CallResult::Read(None) })
 }
 
-/// Returns the workload call that corresponds to `command`, if the command writes a key that the history tracks.
+/// Returns the workload call that corresponds to `command`, if the command writes a key that the
+/// history tracks.
 fn recorded_write(command: &Command) -> Option<ClientCall> {
     match command {
         Command::Set { key, value } | Command::SetAsUser { key, value, .. } => {
@@ -264,7 +302,8 @@ fn revision_of(header: Option<ResponseHeader>) -> i64 {
     header.unwrap_or_default().revision
 }
 
-/// Returns whether a transaction changed the store. If so, the revision in its header is the revision of that change.
+/// Returns whether a transaction changed the store. If so, the revision in its header is the
+/// revision of that change.
 fn has_written(response: &TxnResponse) -> bool {
     response.responses.iter().any(|operation| match &operation.response {
         Some(Response::ResponsePut(_)) => true,

@@ -10,14 +10,16 @@ use mokv::types::{Entry, Index, NodeId, Term};
 /// The entries that any server applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StateMachineChecker {
-    /// For each index from 1: the entry that was applied there, and the current term of the first server that applied it.
+    /// For each index from 1: the entry that was applied there, and the current term of the first
+    /// server that applied it.
     applied: Vec<(EntryStamp, Term)>,
     /// The hash of the store after some of the indexes, as first reported by any server.
     hashes: BTreeMap<Index, StateHash>,
 }
 
 impl StateMachineChecker {
-    /// Creates the checker for a cluster that starts from a snapshot, which takes the place of entry 1.
+    /// Creates the checker for a cluster that starts from a snapshot, which takes the place of
+    /// entry 1.
     pub(super) fn after_snapshot() -> StateMachineChecker {
         let first = (EntryStamp { term: Term(1), crc: 0 }, Term(0));
         StateMachineChecker { applied: vec![first], ..StateMachineChecker::default() }
@@ -28,7 +30,8 @@ impl StateMachineChecker {
         self.applied.get(position_of(index)).is_some_and(|(stamp, _)| stamp.term == term)
     }
 
-    /// Checks `entry`, which server `id` applies while in `term`, against the entry that other servers applied at that index. Also returns whether `id` is the first server to apply it.
+    /// Checks `entry`, which server `id` applies while in `term`, against the entry that other
+    /// servers applied at that index. Also returns whether `id` is the first server to apply it.
     pub(super) fn check_apply(
         &mut self,
         id: NodeId,
@@ -56,7 +59,8 @@ impl StateMachineChecker {
         }
     }
 
-    /// Checks that the store of server `id` has the same hash after `index` as any other store had there.
+    /// Checks that the store of server `id` has the same hash after `index` as any other store had
+    /// there.
     pub(super) fn check_hash(
         &mut self,
         id: NodeId,
@@ -71,7 +75,8 @@ impl StateMachineChecker {
         }
     }
 
-    /// Returns the last entry that was first applied by a server whose term was below `term`. It was committed before `term` began.
+    /// Returns the last entry that was first applied by a server whose term was below `term`. It
+    /// was committed before `term` began.
     pub(super) fn last_before(&self, term: Term) -> Option<(Index, EntryStamp)> {
         let earlier = |(_, (_, applied_term)): &(usize, &(EntryStamp, Term))| *applied_term < term;
         let (at, (stamp, _)) = self.applied.iter().enumerate().rev().find(earlier)?;

@@ -1,6 +1,9 @@
-//! Checks that no voter is removed only because it is unreachable. A voter that neither asked to leave nor lost its disk may be removed only by the automatic removal of dead members, and only if enough voters remain.
+//! Checks that no voter is removed only because it is unreachable. A voter that neither asked to
+//! leave nor lost its disk may be removed only by the automatic removal of dead members, and only
+//! if enough voters remain.
 //!
-//! Gossip is only a hint. If every member that gossip declares dead were removed, the set of voters would shrink until a partition or a rolling restart costs the cluster its quorum.
+//! Gossip is only a hint. If every member that gossip declares dead were removed, the set of voters
+//! would shrink until a partition or a rolling restart costs the cluster its quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +15,11 @@ pub(super) struct VoterFloorChecker {
     /// The voters of the last committed configuration, including outgoing ones, and its index.
     voters: BTreeSet<NodeId>,
     index: Index,
-    /// Maps each server to its member id in etcd's member list. A removal through the API may name a member id that a server has just claimed, and then permits the removal of that server.
+    /// Maps each server to its member id in etcd's member list. A removal through the API may name
+    /// a member id that a server has just claimed, and then permits the removal of that server.
     member_ids: BTreeMap<NodeId, NodeId>,
-    /// Dead voters may be removed as long as at least this many voters remain. `None` forbids their removal.
+    /// Dead voters may be removed as long as at least this many voters remain. `None` forbids their
+    /// removal.
     min_voters: Option<usize>,
 }
 
@@ -28,7 +33,8 @@ impl VoterFloorChecker {
         self.index
     }
 
-    /// Checks a configuration that was committed at `index`. The servers in `removable` may lose their votes.
+    /// Checks a configuration that was committed at `index`. The servers in `removable` may lose
+    /// their votes.
     pub(super) fn check_commit(
         &mut self,
         index: Index,
@@ -42,10 +48,18 @@ impl VoterFloorChecker {
         self.index = index;
         let voters = &configuration.voters | &configuration.outgoing;
         let before = std::mem::replace(&mut self.voters, voters);
-        let has_enough_voters = self.min_voters.is_some_and(|floor| configuration.voters.len() >= floor);
-        self.member_ids
-            .extend(configuration.member_list.entries.iter().map(|entry| (NodeId(entry.node), NodeId(entry.id))));
-        let is_removable = |id| self.member_ids.get(id).into_iter().chain([id]).any(|alias| removable.contains(alias));
+        let has_enough_voters =
+            self.min_voters.is_some_and(|floor| configuration.voters.len() >= floor);
+        self.member_ids.extend(
+            configuration
+                .member_list
+                .entries
+                .iter()
+                .map(|entry| (NodeId(entry.node), NodeId(entry.id))),
+        );
+        let is_removable = |id| {
+            self.member_ids.get(id).into_iter().chain([id]).any(|alias| removable.contains(alias))
+        };
 
         let lost = before.iter().find(|id| !configuration.is_voter(**id) && !is_removable(*id));
         match lost {

@@ -1,15 +1,18 @@
-//! Checks that a leader failure is invisible to the clients of the surviving members: their calls in flight still succeed.
+//! Checks that a leader failure is invisible to the clients of the surviving members: their calls
+//! in flight still succeed.
 
 use std::collections::BTreeSet;
 
-use super::{stability, quorum};
-use crate::history::{ClientCall, WorkloadKey, OperationId, CallResult};
+use super::{quorum, stability};
+use crate::history::{CallResult, ClientCall, OperationId, WorkloadKey};
 use crate::speeds::MachineSpeeds;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::SimWorld;
 use mokv::types::NodeId;
 
-/// The time within which calls must succeed after the leader of a fast three-server cluster is killed, in µs. It is less than an election timeout, so the followers must react to the closed connection.
+/// The time within which calls must succeed after the leader of a fast three-server cluster is
+/// killed, in µs. It is less than an election timeout, so the followers must react to the closed
+/// connection.
 const FAST_FAILOVER_US: u64 = 250_000;
 /// The highest message latency at which a cluster counts as fast, in µs.
 const FAST_LATENCY_US: u64 = 5_000;
@@ -18,7 +21,8 @@ const FAILOVER_US: u64 = 15_000_000;
 /// The time for which a leader is paused, in µs.
 const PAUSE_US: u64 = 3_000_000;
 
-/// Sends a write and a read to each follower, and then kills the leader, pauses it, or breaks the links to it. Checks that all of these calls succeed.
+/// Sends a write and a read to each follower, and then kills the leader, pauses it, or breaks the
+/// links to it. Checks that all of these calls succeed.
 pub(super) fn check_calls_survive_failover(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     let Some((leader, _)) = stability::current_leader(world) else { return Ok(()) };
     let others = world.hosts.iter().filter(|host| host.id != leader);
@@ -48,14 +52,18 @@ pub(super) fn check_calls_survive_failover(world: &mut SimWorld) -> Result<(), P
         _ => world.kill(leader),
     }
 
-    // The short limit applies only with two followers. With more, a split vote can delay the election.
-    let is_fast = latency_us <= FAST_LATENCY_US && world.plan.speeds.timeout_factor() == 1 && ids.len() == 2;
+    // The short limit applies only with two followers. With more, a split vote can delay the
+    // election.
+    let is_fast =
+        latency_us <= FAST_LATENCY_US && world.plan.speeds.timeout_factor() == 1 && ids.len() == 2;
     let limit_us = if fault > 1 && is_fast { FAST_FAILOVER_US } else { FAILOVER_US };
-    let is_served = |result: &CallResult| matches!(result, CallResult::Written(_) | CallResult::Read(_));
+    let is_served =
+        |result: &CallResult| matches!(result, CallResult::Written(_) | CallResult::Read(_));
     let are_served = super::all_succeed(world, asked.clone(), is_served, limit_us)?;
     world.start(leader);
 
-    // A follower that installs a snapshot cannot determine the outcome of its writes, so failures are tolerated then.
+    // A follower that installs a snapshot cannot determine the outcome of its writes, so failures
+    // are tolerated then.
     if are_served || world.invariants.snapshot_install_count > installs {
         return Ok(());
     }

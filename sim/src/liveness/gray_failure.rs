@@ -1,9 +1,11 @@
-//! Gives one voter a gray failure: a lasting fault, such as a full disk or a link that drops large messages, that does not affect its heartbeats. The other voters must keep serving. The faulty voter must either serve too, or report that it is not ready.
+//! Gives one voter a gray failure: a lasting fault, such as a full disk or a link that drops large
+//! messages, that does not affect its heartbeats. The other voters must keep serving. The faulty
+//! voter must either serve too, or report that it is not ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{stability, quorum, service};
-use crate::history::{ClientCall, WorkloadKey, OperationId, CallResult};
+use super::{quorum, service, stability};
+use crate::history::{CallResult, ClientCall, OperationId, WorkloadKey};
 use crate::invariants::Seen;
 use crate::rpc::SimCall;
 use crate::violation::{CheckedProperty, PropertyViolation};
@@ -20,7 +22,8 @@ const FILL_STEPS: u64 = 32;
 /// The time within which a ready voter must serve a call, as a multiple of the call timeout.
 const CALL_TIMEOUTS: u64 = 16;
 
-/// Two clients that keep writing large values, one through the faulty voter and one through a healthy voter.
+/// Two clients that keep writing large values, one through the faulty voter and one through a
+/// healthy voter.
 struct LargeWriters {
     /// The host of each client, and the client's latest write.
     writers: [(usize, Option<SimRequestId>); 2],
@@ -42,7 +45,11 @@ pub(super) fn check_ready_voters_serve(world: &mut SimWorld) -> Result<(), Prope
     if world.prng.below(ONE_IN) > 0
         || world.plan.limits_memory()
         || world.plan.speeds.timeout_factor() > 1
-        || !world.invariants.possible_configurations().iter().all(|configuration| quorum::is_quorum(configuration, &ids))
+        || !world
+            .invariants
+            .possible_configurations()
+            .iter()
+            .all(|configuration| quorum::is_quorum(configuration, &ids))
     {
         return Ok(());
     }
@@ -56,8 +63,9 @@ pub(super) fn check_ready_voters_serve(world: &mut SimWorld) -> Result<(), Prope
         return Err(PropertyViolation { property: CheckedProperty::Liveness, detail });
     }
 
-    let is_not_ready =
-        |world: &SimWorld, at: usize| world.hosts[at].server().is_none_or(|server| !server.service.is_ready());
+    let is_not_ready = |world: &SimWorld, at: usize| {
+        world.hosts[at].server().is_none_or(|server| !server.service.is_ready())
+    };
     if writers.find_host_not_serving(world, &[victim], is_not_ready)?.is_some() {
         let detail = format!("n{} stays ready, and does not serve", victim + 1);
         return Err(PropertyViolation { property: CheckedProperty::Serving, detail });
@@ -70,7 +78,8 @@ pub(super) fn check_ready_voters_serve(world: &mut SimWorld) -> Result<(), Prope
     Ok(())
 }
 
-/// Gives `victim` a full disk, a hung disk, or links that drop large messages in one or both directions.
+/// Gives `victim` a full disk, a hung disk, or links that drop large messages in one or both
+/// directions.
 fn inject_gray_failure(world: &mut SimWorld, victim: usize) {
     let fault = world.prng.below(5);
     world.log(|| format!("=== n{} has the lasting fault {fault}", victim + 1));
@@ -88,9 +97,11 @@ fn inject_gray_failure(world: &mut SimWorld, victim: usize) {
 }
 
 impl LargeWriters {
-    /// Sends the next large write of each client whose previous write has ended, and runs the simulation for `STEP_US`.
+    /// Sends the next large write of each client whose previous write has ended, and runs the
+    /// simulation for `STEP_US`.
     ///
-    /// A client has only one write in flight, because queued writes are batched into one log entry, which must fit into a log segment.
+    /// A client has only one write in flight, because queued writes are batched into one log entry,
+    /// which must fit into a log segment.
     fn step(&mut self, world: &mut SimWorld) -> Result<(), PropertyViolation> {
         for (host, write) in &mut self.writers {
             if write.is_none_or(|call| world.has_ended(call)) {
@@ -101,7 +112,8 @@ impl LargeWriters {
         world.run_for(STEP_US)
     }
 
-    /// Retries a write and a read on each of `hosts` until both succeed. Returns a host on which they did not succeed in time. A host for which `is_excused` holds at any check is exempt.
+    /// Retries a write and a read on each of `hosts` until both succeed. Returns a host on which
+    /// they did not succeed in time. A host for which `is_excused` holds at any check is exempt.
     fn find_host_not_serving(
         &mut self,
         world: &mut SimWorld,
@@ -120,7 +132,11 @@ impl LargeWriters {
                     let client = world.workload.add_client();
                     let key = WorkloadKey(0);
                     let value = world.workload.new_value();
-                    let call = if *is_write { ClientCall::Set { key, value } } else { ClientCall::Get { key } };
+                    let call = if *is_write {
+                        ClientCall::Set { key, value }
+                    } else {
+                        ClientCall::Get { key }
+                    };
                     *asked = Some(world.invoke(client, call, *at));
                 }
             }

@@ -6,23 +6,28 @@
 //!              |   timeouts, and detects dead members  |  converge    |  copes        | is checked
 //! ```
 //!
-//! A cluster that does nothing violates no safety property, so liveness is checked as well. First, only a quorum of servers is healed, called the *core* as in TigerBeetle's simulator. The other servers stay down, partitioned, or connected in one direction only, so that they can disrupt the core. The core must soon elect a leader and commit.
+//! A cluster that does nothing violates no safety property, so liveness is checked as well. First,
+//! only a quorum of servers is healed, called the *core* as in TigerBeetle's simulator. The other
+//! servers stay down, partitioned, or connected in one direction only, so that they can disrupt the
+//! core. The core must soon elect a leader and commit.
 //!
-//! Then all servers are healed, and the cluster must converge: all voters are up to date, no live member is considered dead, and no learner is left. Watches get their last events, leases expire, deletes free a full memory, and all calls end.
+//! Then all servers are healed, and the cluster must converge: all voters are up to date, no live
+//! member is considered dead, and no learner is left. Watches get their last events, leases expire,
+//! deletes free a full memory, and all calls end.
 
-mod stability;
-mod quorum;
+mod convergence;
 mod failover;
+mod gray_failure;
 mod hung_disk;
 mod outage;
+mod quorum;
 mod service;
-mod gray_failure;
+mod stability;
 mod upgrade;
-mod convergence;
 
-pub(super) use self::quorum::{is_quorum, intact_server};
+pub(super) use self::quorum::{intact_server, is_quorum};
 use super::checker;
-use super::history::{ClientCall, WorkloadKey, ClientOperation, OperationId, CallResult};
+use super::history::{CallResult, ClientCall, ClientOperation, OperationId, WorkloadKey};
 use super::violation::{CheckedProperty, PropertyViolation};
 use super::world::{SessionPhase, SimWorld};
 use mokv::types::Revision;
@@ -69,7 +74,8 @@ pub(super) fn run_liveness_phase(world: &mut SimWorld) -> Result<(), PropertyVio
     service::check_quiescence(world)?;
 
     let mut history = world.workload.history().clone();
-    // The checker needs a write for each revision. Revisions that the workload did not record changed no key of the history, so add each as a transaction that spans the whole run.
+    // The checker needs a write for each revision. Revisions that the workload did not record
+    // changed no key of the history, so add each as a transaction that spans the whole run.
     let unrecorded = world.invariants.unrecorded_revisions().iter().map(|at| {
         let returned = Some((world.now_us, CallResult::Written(*at)));
         ClientOperation { client: u32::MAX, call: ClientCall::Txn, invoked_us: 0, returned }
@@ -86,7 +92,8 @@ pub(super) fn run_liveness_phase(world: &mut SimWorld) -> Result<(), PropertyVio
     })
 }
 
-/// Reads all keys from every server, so that the history exposes any acknowledged write that was lost.
+/// Reads all keys from every server, so that the history exposes any acknowledged write that was
+/// lost.
 fn read_all(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     let mut asked = Vec::new();
     for host in 0..world.hosts.len() {
@@ -100,7 +107,8 @@ fn read_all(world: &mut SimWorld) -> Result<(), PropertyViolation> {
         }
     }
 
-    let is_read = |answer: &CallResult| matches!(answer, CallResult::Read(_) | CallResult::Listed(_));
+    let is_read =
+        |answer: &CallResult| matches!(answer, CallResult::Read(_) | CallResult::Listed(_));
     if all_succeed(world, asked, is_read, READ_TIMEOUT_US)? {
         return Ok(());
     }
@@ -108,7 +116,8 @@ fn read_all(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     Err(PropertyViolation { property: CheckedProperty::Liveness, detail })
 }
 
-/// Runs the simulation until every operation in `asked` has a result that satisfies `is_success`. Returns false if that takes longer than `limit_us`.
+/// Runs the simulation until every operation in `asked` has a result that satisfies `is_success`.
+/// Returns false if that takes longer than `limit_us`.
 pub(super) fn all_succeed(
     world: &mut SimWorld,
     mut asked: Vec<OperationId>,

@@ -1,6 +1,8 @@
-//! Takes a minority of the machines, or all standbys (non-voters), offline for longer than the timeout after which dead members are removed. Afterwards the cluster must return to its former size without an operator.
+//! Takes a minority of the machines, or all standbys (non-voters), offline for longer than the
+//! timeout after which dead members are removed. Afterwards the cluster must return to its former
+//! size without an operator.
 
-use super::{hung_disk, convergence};
+use super::{convergence, hung_disk};
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::SimWorld;
 
@@ -9,7 +11,9 @@ const ONE_IN: u64 = 2;
 /// The time that gossip gets to detect the dead members, and the leader to remove them, in µs.
 const REMOVAL_US: u64 = 15_000_000;
 
-pub(super) fn check_recovery_from_long_outage(world: &mut SimWorld) -> Result<(), PropertyViolation> {
+pub(super) fn check_recovery_from_long_outage(
+    world: &mut SimWorld,
+) -> Result<(), PropertyViolation> {
     if world.leader().is_none() || world.plan.dead_after_ms == 0 || world.prng.below(ONE_IN) > 0 {
         return Ok(());
     }
@@ -38,7 +42,8 @@ pub(super) fn check_recovery_from_long_outage(world: &mut SimWorld) -> Result<()
     }
     world.run_for(1_000 * world.plan.dead_after_ms + REMOVAL_US)?;
 
-    // Convergence requires that every machine runs again, and is a voter unless it is configured as a non-voter.
+    // Convergence requires that every machine runs again, and is a voter unless it is configured as
+    // a non-voter.
     convergence::heal_all(world);
     convergence::await_convergence(world)?;
     world.lacks_operator = false;
@@ -61,11 +66,13 @@ fn split_hosts(world: &mut SimWorld) -> (Vec<usize>, Vec<usize>) {
     }
 
     world.prng.shuffle(&mut online);
-    let needed = (1..online.len()).find(|count| hung_disk::hosts_form_quorum(world, &online[..*count]));
+    let needed =
+        (1..online.len()).find(|count| hung_disk::hosts_form_quorum(world, &online[..*count]));
     (online.split_off(needed.unwrap_or(online.len())), online)
 }
 
-/// Returns whether the server on host `at` is registered in the member list as a permanent non-voter.
+/// Returns whether the server on host `at` is registered in the member list as a permanent
+/// non-voter.
 fn is_non_voter(world: &SimWorld, at: usize) -> bool {
     let server = world.hosts[at].server();
     server.is_some_and(|server| {

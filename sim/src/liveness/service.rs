@@ -1,8 +1,9 @@
-//! Checks that a healed cluster serves the watch, lease and lock sessions of its clients, recovers from full memory, and finally quiesces.
+//! Checks that a healed cluster serves the watch, lease and lock sessions of its clients, recovers
+//! from full memory, and finally quiesces.
 
 use bytes::Bytes;
 
-use crate::history::{ClientCall, CallResult};
+use crate::history::{CallResult, ClientCall};
 use crate::host::SimHost;
 use crate::values::decode_key;
 use crate::violation::{CheckedProperty, PropertyViolation};
@@ -10,30 +11,39 @@ use crate::world::{SessionPhase, SimWorld};
 use mokv::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use mokv::service::{Error, Request};
 
-/// The time within which each condition must become true, in µs. It is long because the leases of the clients that wait for a lock expire one after another.
+/// The time within which each condition must become true, in µs. It is long because the leases of
+/// the clients that wait for a lock expire one after another.
 const TIMEOUT_US: u64 = 60_000_000;
 /// The interval between two checks, in µs.
 const POLL_INTERVAL_US: u64 = 100_000;
-/// Each value that is written to fill the memory has the size of the memory limit divided by this number.
+/// Each value that is written to fill the memory has the size of the memory limit divided by this
+/// number.
 const FILLER_COUNT: usize = 8;
-/// The maximum number of attempts for one write. A member with full memory may fall behind and receive a snapshot, which makes its pending writes indeterminate. So `write_with_retries` sends its last attempt to the leader.
+/// The maximum number of attempts for one write. A member with full memory may fall behind and
+/// receive a snapshot, which makes its pending writes indeterminate. So `write_with_retries` sends
+/// its last attempt to the leader.
 const MAX_ATTEMPTS: usize = 3;
 
-/// Waits until every watch has received its events, no client waits for a lock, and all leases have expired.
+/// Waits until every watch has received its events, no client waits for a lock, and all leases have
+/// expired.
 pub(super) fn check_sessions_are_served(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     eventually(world, |world| {
         world.sessions.all.iter().try_for_each(|session| session.check_served(world))?;
         match world.invariants.model().leases.values().next() {
-            Some(lease) => {
-                fail(CheckedProperty::Leases, format!("an abandoned lease never expires: {lease:?}"))
-            }
+            Some(lease) => fail(
+                CheckedProperty::Leases,
+                format!("an abandoned lease never expires: {lease:?}"),
+            ),
             None => Ok(()),
         }
     })
 }
 
-/// Fills the memory, and then deletes all keys through varying members. Checks that the alarms clear and that each member accepts puts again.
-pub(super) fn check_recovery_from_full_memory(world: &mut SimWorld) -> Result<(), PropertyViolation> {
+/// Fills the memory, and then deletes all keys through varying members. Checks that the alarms
+/// clear and that each member accepts puts again.
+pub(super) fn check_recovery_from_full_memory(
+    world: &mut SimWorld,
+) -> Result<(), PropertyViolation> {
     world.log(|| "=== the memory is filled".to_owned());
     let members = members(world);
     let len_bytes = world.plan.max_memory_bytes / FILLER_COUNT;
@@ -62,35 +72,45 @@ pub(super) fn check_recovery_from_full_memory(world: &mut SimWorld) -> Result<()
             .filter_map(SimHost::server)
             .find(|server| server.service.replica().alarms().any())
         {
-            Some(server) => {
-                fail(CheckedProperty::Liveness, format!("{} has an alarm without any key", server.id))
-            }
+            Some(server) => fail(
+                CheckedProperty::Liveness,
+                format!("{} has an alarm without any key", server.id),
+            ),
             None => Ok(()),
         }
     })?;
 
-    members.into_iter().try_for_each(|host| check_write_succeeds(world, host, put("f".to_owned(), len_bytes)))
+    members
+        .into_iter()
+        .try_for_each(|host| check_write_succeeds(world, host, put("f".to_owned(), len_bytes)))
 }
 
-/// Closes the client sessions and checks that every server quiesces: all calls end, compacted history is freed, pending lock withdrawals finish, and the end of the log is marked on disk.
+/// Closes the client sessions and checks that every server quiesces: all calls end, compacted
+/// history is freed, pending lock withdrawals finish, and the end of the log is marked on disk.
 pub(super) fn check_quiescence(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     world.sessions.phase = SessionPhase::Closed;
     let host = members(world)[0];
     // Write twice, so that the compaction below has at least one event to free.
     (0..2).try_for_each(|_| check_write_succeeds(world, host, put("f".to_owned(), 0)))?;
     let revision = world.invariants.model().revision();
-    // Ignore the result: the request is rejected if automatic compaction has already reached this revision.
+    // Ignore the result: the request is rejected if automatic compaction has already reached this
+    // revision.
     let _ = world.call(host, Request::Compact(CompactionRequest { revision, physical: false }))?;
 
     eventually(world, |world| {
-        for (server, disk) in world.hosts.iter().filter_map(|host| Some((host.server()?, &host.disk))) {
+        for (server, disk) in
+            world.hosts.iter().filter_map(|host| Some((host.server()?, &host.disk)))
+        {
             let id = server.id;
             let first = server.service.replica().store().first_kept_event();
             if let Some(request) = server.any_open_call() {
                 return fail(CheckedProperty::Calls, format!("{id} never ends {request:?}"));
             }
             if !disk.is_marked(disk.last_durable_block()) {
-                return fail(CheckedProperty::Durability, format!("{id} never marks the end of its log"));
+                return fail(
+                    CheckedProperty::Durability,
+                    format!("{id} never marks the end of its log"),
+                );
             }
             if server.service.has_withdrawals() {
                 return fail(CheckedProperty::Locks, format!("{id} never finishes a withdrawal"));
@@ -151,13 +171,18 @@ pub(super) fn put(key: String, len_bytes: usize) -> Request {
     })
 }
 
-fn check_write_succeeds(world: &mut SimWorld, host: usize, request: Request) -> Result<(), PropertyViolation> {
+fn check_write_succeeds(
+    world: &mut SimWorld,
+    host: usize,
+    request: Request,
+) -> Result<(), PropertyViolation> {
     let method = request.method();
     match write_with_retries(world, host, request)? {
         Ok(_) => Ok(()),
-        Err(error) => {
-            fail(CheckedProperty::Liveness, format!("a healed cluster fails a {method:?}: {error:?}"))
-        }
+        Err(error) => fail(
+            CheckedProperty::Liveness,
+            format!("a healed cluster fails a {method:?}: {error:?}"),
+        ),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::quorum;
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::host::SimHost;
 use crate::server::ProcessInput;
 use crate::violation::{CheckedProperty, PropertyViolation};
@@ -13,16 +13,20 @@ use mokv::types::{NodeId, Term};
 
 /// The duration of the partition between one follower and its leader, in µs.
 const PARTITION_US: u64 = 3_000_000;
-/// The time to wait until all earlier gossip probes have ended, in µs. At the worst Lifeguard local health score, a probe takes several protocol periods.
+/// The time to wait until all earlier gossip probes have ended, in µs. At the worst Lifeguard local
+/// health score, a probe takes several protocol periods.
 const SETTLE_US: u64 = 6_000_000;
-/// The duration of a process pause, in µs. It is long enough for the process's own probes to time out, but too short for its peers to declare it dead.
+/// The duration of a process pause, in µs. It is long enough for the process's own probes to time
+/// out, but too short for its peers to declare it dead.
 const PAUSE_US: u64 = 1_500_000;
 /// The time for which the cluster is observed after a pause, in µs.
 const OBSERVE_US: u64 = 3_000_000;
 /// The interval between two checks, in µs.
 const POLL_INTERVAL_US: u64 = 100_000;
 
-/// Partitions one follower from the leader only, and checks that the leader is not deposed. The other servers must reject the follower's candidacy as long as they receive heartbeats (Raft §6, thesis §4.2.3).
+/// Partitions one follower from the leader only, and checks that the leader is not deposed. The
+/// other servers must reject the follower's candidacy as long as they receive heartbeats (Raft §6,
+/// thesis §4.2.3).
 pub(super) fn check_leader_stays(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     let Some((leader, term)) = current_leader(world) else { return Ok(()) };
     let Some(follower) = pick_member(world, Some(leader)) else { return Ok(()) };
@@ -30,7 +34,8 @@ pub(super) fn check_leader_stays(world: &mut SimWorld) -> Result<(), PropertyVio
     let ids: BTreeSet<NodeId> = others.filter_map(|host| Some(host.server()?.id)).collect();
     let in_play = world.invariants.possible_configurations();
     if !in_play.iter().all(|configuration| quorum::is_quorum(configuration, &ids)) {
-        // Skip the check: other voters are permanently gone, so the leader needs this follower for a majority.
+        // Skip the check: other voters are permanently gone, so the leader needs this follower for
+        // a majority.
         return Ok(());
     }
 
@@ -41,7 +46,8 @@ pub(super) fn check_leader_stays(world: &mut SimWorld) -> Result<(), PropertyVio
     let leadership_now = current_leader(world);
     world.network.heal();
 
-    // The leader may legitimately be transferring its leadership to a member with a higher priority.
+    // The leader may legitimately be transferring its leadership to a member with a higher
+    // priority.
     let target = world.hosts[leader].server().and_then(|server| server.last_priority_transfer);
     let is_preferred = |host: &SimHost| {
         host.node_id.is_some_and(|id| target == Some((term, id)))
@@ -52,14 +58,18 @@ pub(super) fn check_leader_stays(world: &mut SimWorld) -> Result<(), PropertyVio
         return Ok(());
     }
 
-    let detail = format!("host {leader} led in term {term} and was deposed: {leadership_now:?} leads");
+    let detail =
+        format!("host {leader} led in term {term} and was deposed: {leadership_now:?} leads");
     Err(PropertyViolation { property: CheckedProperty::Liveness, detail })
 }
 
 /// Pauses a process, and checks that it suspects no live member afterwards.
 ///
-/// When the process resumes, its timers fire before it reads the acks to its probes. It must attribute the missing acks to its own pause (Lifeguard §IV-A).
-pub(super) fn check_no_suspicion_after_pause(world: &mut SimWorld) -> Result<(), PropertyViolation> {
+/// When the process resumes, its timers fire before it reads the acks to its probes. It must
+/// attribute the missing acks to its own pause (Lifeguard §IV-A).
+pub(super) fn check_no_suspicion_after_pause(
+    world: &mut SimWorld,
+) -> Result<(), PropertyViolation> {
     let Some(paused) = pick_member(world, None) else { return Ok(()) };
     world.run_for(SETTLE_US * (1 + world.plan.speeds.round_trip_us / 250_000))?;
 
@@ -84,8 +94,7 @@ pub(super) fn check_transfer_is_aborted(world: &mut SimWorld) -> Result<(), Prop
     let Some((leader, _)) = current_leader(world) else { return Ok(()) };
     let Some(paused) = pick_member(world, Some(leader)) else { return Ok(()) };
 
-    world
-        .log(|| format!("=== n{} is to hand over while n{} is suspended", leader + 1, paused + 1));
+    world.log(|| format!("=== n{} is to hand over while n{} is suspended", leader + 1, paused + 1));
     world.hosts[paused].paused_until_us = world.now_us + PAUSE_US;
     world.send_input(leader, ProcessInput::Transfer);
     world.run_for(PAUSE_US + OBSERVE_US)?;

@@ -1,4 +1,5 @@
-//! Checks that a rolling upgrade can be rolled back until it is finalized, and that a healthy cluster can finalize it.
+//! Checks that a rolling upgrade can be rolled back until it is finalized, and that a healthy
+//! cluster can finalize it.
 
 use crate::plan::FaultKind;
 use crate::violation::{CheckedProperty, PropertyViolation};
@@ -10,7 +11,8 @@ const FINALIZE_TIMEOUT_US: u64 = 30_000_000;
 /// The interval at which the request to finalize is repeated, in µs.
 const RETRY_INTERVAL_US: u64 = 50_000;
 
-/// Checks that the previous release can still open every disk, unless finalizing was already allowed. From then on, servers start only with the new release.
+/// Checks that the previous release can still open every disk, unless finalizing was already
+/// allowed. From then on, servers start only with the new release.
 pub(super) fn end_rollout(world: &mut SimWorld) {
     if world.plan.has(FaultKind::Upgrade) {
         (0..world.hosts.len()).for_each(|at| _ = world.check_rollback(at));
@@ -18,7 +20,8 @@ pub(super) fn end_rollout(world: &mut SimWorld) {
     world.rollout = RolloutStage::Complete;
 }
 
-/// Asks a random member to finalize the upgrade, and waits until all members use the latest store format.
+/// Asks a random member to finalize the upgrade, and waits until all members use the latest store
+/// format.
 pub(super) fn check_upgrade_finalizes(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     if !world.plan.has(FaultKind::Upgrade) {
         return Ok(());
@@ -36,9 +39,12 @@ pub(super) fn check_upgrade_finalizes(world: &mut SimWorld) -> Result<(), Proper
         world.run_for(RETRY_INTERVAL_US)?;
     }
 
-    // A dead member that is never removed legitimately blocks finalization, because it may still run the previous release.
+    // A dead member that is never removed legitimately blocks finalization, because it may still
+    // run the previous release.
     let running = Vec::from_iter(world.hosts.iter().filter_map(|host| Some(host.server()?.id)));
-    let has_dead = |configuration: &Configuration| configuration.members.keys().any(|id| !running.contains(id));
+    let has_dead = |configuration: &Configuration| {
+        configuration.members.keys().any(|id| !running.contains(id))
+    };
     let configuration_of =
         |at: usize| Some(world.hosts[at].server()?.service.replica().raft().configuration());
     if world.leader().and_then(configuration_of).is_some_and(has_dead) {

@@ -1,4 +1,6 @@
-//! The reference model of users, roles and permissions, written from `docs/reference/permissions.md`. It keeps the state after every change, so that a response can be checked against any version that a lagging member may have had.
+//! The reference model of users, roles and permissions, written from
+//! `docs/reference/permissions.md`. It keeps the state after every change, so that a response can
+//! be checked against any version that a lagging member may have had.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +27,8 @@ pub(crate) struct AuthStateModel {
 
 #[derive(Clone, Debug)]
 pub(crate) struct UserModel {
-    /// The auth version that last set this user's password. It serves as the user's id in logged commands.
+    /// The auth version that last set this user's password. It serves as the user's id in logged
+    /// commands.
     pub(crate) id: UserId,
     pub(crate) hash: Bytes,
     pub(crate) roles: BTreeSet<String>,
@@ -41,7 +44,8 @@ pub(crate) enum NeededPermission {
     Root,
     /// [`Type::Read`] or [`Type::Write`] permission for a key range, given as key and range end.
     Keys(Type, Bytes, Bytes),
-    /// Permission to write all keys that are attached to this lease. [`AuthStateModel::check`] has no access to the keys, and treats this as granted.
+    /// Permission to write all keys that are attached to this lease. [`AuthStateModel::check`] has
+    /// no access to the keys, and treats this as granted.
     Lease(i64),
 }
 
@@ -60,10 +64,15 @@ impl NeededPermission {
         NeededPermission::Keys(Type::Write, key.to_vec().into(), end.to_vec().into())
     }
 
-    pub(crate) fn of_put(PutRequest { key, lease, prev_kv, .. }: &PutRequest) -> Vec<NeededPermission> {
+    pub(crate) fn of_put(
+        PutRequest { key, lease, prev_kv, .. }: &PutRequest,
+    ) -> Vec<NeededPermission> {
         let read = prev_kv.then(|| NeededPermission::read(key, &[]));
         let lease = (*lease != 0).then_some(*lease);
-        [Some(NeededPermission::write(key, &[])), read, lease.map(NeededPermission::Lease)].into_iter().flatten().collect()
+        [Some(NeededPermission::write(key, &[])), read, lease.map(NeededPermission::Lease)]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     pub(crate) fn of_delete(request: &DeleteRangeRequest) -> Vec<NeededPermission> {
@@ -73,10 +82,15 @@ impl NeededPermission {
     }
 
     pub(crate) fn of_txn(request: &TxnRequest) -> Vec<NeededPermission> {
-        let compares = request.compare.iter().map(|compare| NeededPermission::read(&compare.key, &compare.range_end));
+        let compares = request
+            .compare
+            .iter()
+            .map(|compare| NeededPermission::read(&compare.key, &compare.range_end));
         let operations = request.success.iter().chain(&request.failure);
         let operations = operations.flat_map(|operation| match &operation.request {
-            Some(Request::RequestRange(range)) => vec![NeededPermission::read(&range.key, &range.range_end)],
+            Some(Request::RequestRange(range)) => {
+                vec![NeededPermission::read(&range.key, &range.range_end)]
+            }
             Some(Request::RequestPut(put)) => NeededPermission::of_put(put),
             Some(Request::RequestDeleteRange(delete)) => NeededPermission::of_delete(delete),
             Some(Request::RequestTxn(txn)) => NeededPermission::of_txn(txn),
@@ -109,7 +123,8 @@ impl NeededPermission {
     }
 }
 
-/// Returns the user that a command runs as. Commands that the leader issues by itself name no user, and run as the server.
+/// Returns the user that a command runs as. Commands that the leader issues by itself name no user,
+/// and run as the server.
 pub(crate) fn user_of(command: &Command) -> UserId {
     match command {
         Command::AsUser(user, _) | Command::SetAsUser { user, .. } => *user,
@@ -138,20 +153,29 @@ impl AuthStateModel {
         is_allowed.ok_or(AuthError::PermissionDenied)
     }
 
-    /// Returns whether the permissions of `user` cover the whole range. An uncovered part could only begin at the start of the range or at the end of a permission, so only those keys are tested.
+    /// Returns whether the permissions of `user` cover the whole range. An uncovered part could
+    /// only begin at the start of the range or at the end of a permission, so only those keys are
+    /// tested.
     fn covers(&self, user: &UserModel, usage: Type, key: &Bytes, end: &[u8]) -> bool {
         let all = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten();
-        let fitting = all.filter(|permission| [usage, Type::Readwrite].contains(&permission.perm_type()));
+        let fitting =
+            all.filter(|permission| [usage, Type::Readwrite].contains(&permission.perm_type()));
         let ends = fitting.clone().filter_map(|permission| match *permission.range_end {
             [] => Some([&permission.key, &[0][..]].concat().into()),
             [0] => None,
             _ => Some(permission.range_end.clone()),
         });
-        let mut starts = ends.filter(|range_end: &Bytes| is_in_range(range_end, key, end)).chain([key.clone()]);
-        starts.all(|start| fitting.clone().any(|permission| is_in_range(&start, &permission.key, &permission.range_end)))
+        let mut starts =
+            ends.filter(|range_end: &Bytes| is_in_range(range_end, key, end)).chain([key.clone()]);
+        starts.all(|start| {
+            fitting
+                .clone()
+                .any(|permission| is_in_range(&start, &permission.key, &permission.range_end))
+        })
     }
 
-    /// Applies `change` as auth version `version`. Returns the new state, or `None` if the change has no effect.
+    /// Applies `change` as auth version `version`. Returns the new state, or `None` if the change
+    /// has no effect.
     fn apply(mut self, change: &AuthChange, version: u64) -> Option<AuthStateModel> {
         let AuthStateModel { enabled_by, users, roles, .. } = &mut self;
         let id = UserId(version);
@@ -176,7 +200,9 @@ impl AuthStateModel {
                 (grant.role == ROOT || roles.contains_key(&grant.role))
                     && users.get_mut(&grant.user)?.roles.insert(grant.role.clone())
             }
-            AuthChange::RevokeRole(revoke) => users.get_mut(&revoke.name)?.roles.remove(&revoke.role),
+            AuthChange::RevokeRole(revoke) => {
+                users.get_mut(&revoke.name)?.roles.remove(&revoke.role)
+            }
             AuthChange::AddRole(name) => roles.insert(name.clone(), Vec::new()).is_none(),
             AuthChange::DeleteRole(name) => {
                 users.values_mut().for_each(|user| _ = user.roles.remove(name));
@@ -185,13 +211,16 @@ impl AuthStateModel {
             AuthChange::GrantPermission(grant) => {
                 let all = roles.get_mut(&grant.name)?;
                 let granted = grant.perm.clone()?;
-                all.retain(|permission| permission.key != granted.key || permission.range_end != granted.range_end);
+                all.retain(|permission| {
+                    permission.key != granted.key || permission.range_end != granted.range_end
+                });
                 all.push(granted);
                 true
             }
             AuthChange::RevokePermission(revoke) => {
-                let is_revoked =
-                    |permission: &mut Permission| permission.key == revoke.key && permission.range_end == revoke.range_end;
+                let is_revoked = |permission: &mut Permission| {
+                    permission.key == revoke.key && permission.range_end == revoke.range_end
+                };
                 roles.get_mut(&revoke.role)?.extract_if(.., is_revoked).count() > 0
             }
         };

@@ -1,4 +1,5 @@
-//! The reference model of lock claims. A claim records which `Lock` and `Campaign` calls asked for a lock's key, so that the key is deleted only when the last of those calls is withdrawn.
+//! The reference model of lock claims. A claim records which `Lock` and `Campaign` calls asked for
+//! a lock's key, so that the key is deleted only when the last of those calls is withdrawn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,7 @@ use super::StoreModel;
 use mokv::proto::etcdserverpb::TxnRequest;
 use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::store::{CommandEffect, StoreError};
-use mokv::types::{LockClaim, ClaimWithdrawal};
+use mokv::types::{ClaimWithdrawal, LockClaim};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClaimModel {
@@ -51,7 +52,10 @@ impl StoreModel {
         Ok(CommandEffect::Txn(Box::new(response)))
     }
 
-    pub(super) fn withdraw(&mut self, ClaimWithdrawal { key, id, min_epoch }: &ClaimWithdrawal) -> CommandEffect {
+    pub(super) fn withdraw(
+        &mut self,
+        ClaimWithdrawal { key, id, min_epoch }: &ClaimWithdrawal,
+    ) -> CommandEffect {
         self.claims.epoch = self.claims.epoch.max(*min_epoch);
         let is_last =
             self.claims.by_key.get_mut(key).is_some_and(|ids| ids.remove(id) && ids.is_empty());

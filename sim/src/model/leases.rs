@@ -1,4 +1,5 @@
-//! The reference model of leases. Each lease has its own remaining time, which the ticks in the log count down.
+//! The reference model of leases. Each lease has its own remaining time, which the ticks in the log
+//! count down.
 
 use bytes::Bytes;
 
@@ -13,7 +14,10 @@ impl StoreModel {
         all.filter(|kv| kv.lease == id).map(|kv| kv.key).collect()
     }
 
-    pub(super) fn apply_lease(&mut self, command: &LeaseCommand) -> Result<CommandEffect, StoreError> {
+    pub(super) fn apply_lease(
+        &mut self,
+        command: &LeaseCommand,
+    ) -> Result<CommandEffect, StoreError> {
         match *command {
             LeaseCommand::Grant { id, .. } if self.leases.contains_key(&id) => {
                 return Err(StoreError::LeaseExists);
@@ -44,7 +48,8 @@ impl StoreModel {
         Ok(CommandEffect::Changed)
     }
 
-    /// Expires the leases that have at most `elapsed_ms` left, in order of expiry, and counts the others down. A lease that was just granted or renewed starts its full TTL only now.
+    /// Expires the leases that have at most `elapsed_ms` left, in order of expiry, and counts the
+    /// others down. A lease that was just granted or renewed starts its full TTL only now.
     fn tick(&mut self, elapsed_ms: u64) {
         while let Some((left_ms, id)) =
             self.leases.values().filter_map(|lease| Some((lease.left_ms?, lease.id))).min()

@@ -1,6 +1,8 @@
-//! A simple reference model of the store, against which the simulator checks the real store's responses.
+//! A simple reference model of the store, against which the simulator checks the real store's
+//! responses.
 //!
-//! The model keeps every version for ever, has no index, and scans all keys for every request. It shares neither data structures nor code with the store, so it is unlikely to share its bugs.
+//! The model keeps every version for ever, has no index, and scans all keys for every request. It
+//! shares neither data structures nor code with the store, so it is unlikely to share its bugs.
 
 mod access;
 mod claims;
@@ -26,7 +28,7 @@ use mokv::store::{ApplyOutcome, CommandEffect, Store, StoreError, Version};
 use mokv::types::{Command, Entry, Lease, Revision};
 
 use self::access::AuthVersions;
-pub(super) use self::access::{NeededPermission, AuthStateModel, user_of};
+pub(super) use self::access::{AuthStateModel, NeededPermission, user_of};
 pub(super) use self::quotas::charge;
 
 /// All keys and their history.
@@ -36,7 +38,8 @@ pub(super) struct StoreModel {
     compacted: i64,
     /// Whether the upgrade from the first store format, which kept no history, has been applied.
     is_upgraded: bool,
-    /// The versions of each key, oldest first. A delete is recorded as a tombstone whose `version` is 0.
+    /// The versions of each key, oldest first. A delete is recorded as a tombstone whose `version`
+    /// is 0.
     keys: BTreeMap<Bytes, Vec<KeyValue>>,
     /// All versions, in the order of their writes.
     changes: Vec<KeyValue>,
@@ -46,9 +49,11 @@ pub(super) struct StoreModel {
     claims: claims::ClaimModel,
     pub(super) quotas: quotas::QuotaModel,
     auth_versions: AuthVersions,
-    /// The commands that were rejected for lack of permission since the invariant checker last drained this list.
+    /// The commands that were rejected for lack of permission since the invariant checker last
+    /// drained this list.
     pub(super) rejected: Vec<Command>,
-    /// The existing lock keys that withdrawals named, each with whether it was deleted. The invariant checker drains this list.
+    /// The existing lock keys that withdrawals named, each with whether it was deleted. The
+    /// invariant checker drains this list.
     pub(super) withdrawn: Vec<(KeyValue, bool)>,
 }
 
@@ -67,13 +72,15 @@ impl StoreModel {
         self.compacted = self.compacted.max(revision);
     }
 
-    /// Raises the revision to `first` and drops the earlier history, as a restore or a forced recovery must. A watch may still start at `first`.
+    /// Raises the revision to `first` and drops the earlier history, as a restore or a forced
+    /// recovery must. A watch may still start at `first`.
     pub(super) fn bump_to(&mut self, first: Revision) {
         self.revision = first.0.cast_signed();
         self.compacted = self.revision - 1;
     }
 
-    /// Returns whether `store` has the same revision, the same current keys and values, and as many leases as this model.
+    /// Returns whether `store` has the same revision, the same current keys and values, and as many
+    /// leases as this model.
     pub(super) fn matches_store(&self, store: &Store) -> bool {
         let present = self.keys_in_range(&[0], &[0], i64::MAX);
         let is_kept =
@@ -83,15 +90,19 @@ impl StoreModel {
             && present.iter().all(is_kept)
     }
 
-    /// Returns whether `versions` consist of exactly the model's keys at revision `first`, followed by its changes up to revision `last`.
+    /// Returns whether `versions` consist of exactly the model's keys at revision `first`, followed
+    /// by its changes up to revision `last`.
     pub(super) fn matches_snapshot(&self, versions: &[Version], first: i64, last: i64) -> bool {
-        let keys = versions.iter().take_while(|version| version.revision().0.cast_signed() <= first);
+        let keys =
+            versions.iter().take_while(|version| version.revision().0.cast_signed() <= first);
         let changes = &versions[keys.clone().count()..];
         let mut kept: Vec<&Version> = Vec::new();
         for version in keys {
             if version.is_deleted() {
                 // A transaction at `first` may have put the key, and then deleted it.
-                kept.retain(|earlier| (earlier.key(), earlier.revision()) != (version.key(), version.revision()));
+                kept.retain(|earlier| {
+                    (earlier.key(), earlier.revision()) != (version.key(), version.revision())
+                });
             } else {
                 kept.push(version);
             }
@@ -103,10 +114,13 @@ impl StoreModel {
         let keys = self.keys_in_range(&[0], &[0], first);
         let expected = keys.iter().chain(&self.changes[after(first)..after(last)]);
         let expected = expected.map(|kv| (&kv.key[..], &kv.value[..], kv.mod_revision));
-        found.map(|version| (version.key(), version.value(), version.revision().0.cast_signed())).eq(expected)
+        found
+            .map(|version| (version.key(), version.value(), version.revision().0.cast_signed()))
+            .eq(expected)
     }
 
-    /// Applies `entries` to rebuild an earlier state, and discards the events that the invariant checker would otherwise drain.
+    /// Applies `entries` to rebuild an earlier state, and discards the events that the invariant
+    /// checker would otherwise drain.
     pub(super) fn replay(&mut self, entries: &[&Entry]) {
         for command in entries.iter().flat_map(|entry| entry.commands().map_while(Result::ok)) {
             self.apply(&command);
@@ -114,12 +128,14 @@ impl StoreModel {
         (self.expired, self.rejected, self.withdrawn) = Default::default();
     }
 
-    /// Returns whether the store has been upgraded from its first format, and therefore keeps old versions.
+    /// Returns whether the store has been upgraded from its first format, and therefore keeps old
+    /// versions.
     pub(super) fn is_upgraded(&self) -> bool {
         self.is_upgraded
     }
 
-    /// Returns the first revision whose events every member must still have. A member may drop the events of the compacted revision itself if that revision contains no put.
+    /// Returns the first revision whose events every member must still have. A member may drop the
+    /// events of the compacted revision itself if that revision contains no put.
     pub(super) fn first_retained_event(&self) -> i64 {
         let has_put =
             self.changes.iter().any(|kv| kv.mod_revision == self.compacted && kv.version > 0);
@@ -158,7 +174,8 @@ impl StoreModel {
         let present = (self.revision, self.compacted);
         self.revision = at;
         if *result != Err(StoreError::Compacted) {
-            // The member may lag behind the latest compactions, so a successful read of compacted history is valid too.
+            // The member may lag behind the latest compactions, so a successful read of compacted
+            // history is valid too.
             self.compacted = 0;
         }
         let expected = self.execute(request, at);
@@ -209,7 +226,11 @@ impl StoreModel {
                     self.revision += 1;
                 }
                 self.delete(key);
-                Ok(if has_value || !self.is_upgraded { CommandEffect::Changed } else { CommandEffect::Unchanged })
+                Ok(if has_value || !self.is_upgraded {
+                    CommandEffect::Changed
+                } else {
+                    CommandEffect::Unchanged
+                })
             }
             Command::Txn(request) => {
                 self.claims.clear_for_txn(request);
@@ -300,7 +321,8 @@ impl StoreModel {
         self.changes.push(version);
     }
 
-    /// Returns the keys in the range from `start` to `end` that existed at revision `at`. The bounds follow etcd's convention.
+    /// Returns the keys in the range from `start` to `end` that existed at revision `at`. The
+    /// bounds follow etcd's convention.
     pub(super) fn keys_in_range(&self, start: &[u8], end: &[u8], at: i64) -> Vec<KeyValue> {
         let keys = self.keys.keys().filter(|key| is_in_range(key, start, end));
         keys.filter_map(|key| self.get(key, at)).cloned().collect()
@@ -311,7 +333,8 @@ impl StoreModel {
         let mut kvs = self.keys_in_range(&request.key, &request.range_end, read_at);
         let count = kvs.len() as i64;
 
-        let or_unlimited = |or_unlimited: i64| if or_unlimited == 0 { i64::MAX } else { or_unlimited };
+        let or_unlimited =
+            |or_unlimited: i64| if or_unlimited == 0 { i64::MAX } else { or_unlimited };
         let has_filters = [
             request.min_mod_revision,
             request.max_mod_revision,
@@ -319,14 +342,16 @@ impl StoreModel {
             request.max_create_revision,
         ] != [0; 4];
         kvs.retain(|kv| {
-            (request.min_mod_revision..=or_unlimited(request.max_mod_revision)).contains(&kv.mod_revision)
+            (request.min_mod_revision..=or_unlimited(request.max_mod_revision))
+                .contains(&kv.mod_revision)
                 && (request.min_create_revision..=or_unlimited(request.max_create_revision))
                     .contains(&kv.create_revision)
         });
 
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
         if request.sort_order() == SortOrder::None && !has_filters {
-            // Like etcd: without a sort order or filters, it fetches only `limit + 1` keys, and sorts just those.
+            // Like etcd: without a sort order or filters, it fetches only `limit + 1` keys, and
+            // sorts just those.
             kvs.truncate(limit.saturating_add(1));
         }
         let rank = |kv: &KeyValue| match request.sort_target() {
@@ -368,7 +393,8 @@ impl StoreModel {
     /// Executes a transaction that began at revision `before`.
     fn execute(&mut self, request: &TxnRequest, before: i64) -> Result<TxnResponse, StoreError> {
         let next = before + 1;
-        let succeeded = request.compare.iter().all(|compare| self.evaluate_compare(compare, before));
+        let succeeded =
+            request.compare.iter().all(|compare| self.evaluate_compare(compare, before));
         let operations = if succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::new();
         for operation in operations {

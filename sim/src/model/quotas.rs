@@ -1,4 +1,5 @@
-//! The reference model of prefix quotas, written from `docs/reference/limits.md`. It recomputes the usage from all keys for each write.
+//! The reference model of prefix quotas, written from `docs/reference/limits.md`. It recomputes the
+//! usage from all keys for each write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,8 @@ use mokv::types::PrefixQuota;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuotaModel {
     limits: BTreeMap<Bytes, u64>,
-    /// The size that each key will count for after the current command: its `charge` if it was put, and 0 if it was deleted as a single key.
+    /// The size that each key will count for after the current command: its `charge` if it was put,
+    /// and 0 if it was deleted as a single key.
     written: BTreeMap<Bytes, u64>,
     /// The values of the puts outside of transactions that a quota rejected.
     pub(crate) rejected: BTreeSet<Bytes>,
@@ -30,7 +32,10 @@ pub(crate) fn charge(key: &[u8], value: &[u8]) -> u64 {
 }
 
 impl StoreModel {
-    pub(super) fn set_quota(&mut self, PrefixQuota { prefix, limit_bytes }: &PrefixQuota) -> CommandEffect {
+    pub(super) fn set_quota(
+        &mut self,
+        PrefixQuota { prefix, limit_bytes }: &PrefixQuota,
+    ) -> CommandEffect {
         let limits = &mut self.quotas.limits;
         match limit_bytes {
             0 if limits.remove(prefix).is_none() => return CommandEffect::Unchanged,
@@ -40,7 +45,8 @@ impl StoreModel {
         CommandEffect::Changed
     }
 
-    /// Checks that the writes of the current command, applied to the keys at revision `at`, exceed no quota. Clears the recorded writes.
+    /// Checks that the writes of the current command, applied to the keys at revision `at`, exceed
+    /// no quota. Clears the recorded writes.
     pub(super) fn check_quotas(&mut self, at: i64) -> Result<(), StoreError> {
         let written = std::mem::take(&mut self.quotas.written);
         for (prefix, &limit_bytes) in self.quotas.limits.iter().rev() {
@@ -48,7 +54,11 @@ impl StoreModel {
             let mut charges =
                 BTreeMap::from_iter(present.map(|kv| (kv.key.clone(), charge(&kv.key, &kv.value))));
             let sum = |charges: &BTreeMap<Bytes, u64>| -> u64 {
-                charges.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, bytes)| bytes).sum()
+                charges
+                    .iter()
+                    .filter(|(key, _)| key.starts_with(prefix))
+                    .map(|(_, bytes)| bytes)
+                    .sum()
             };
 
             let used_bytes = sum(&charges);

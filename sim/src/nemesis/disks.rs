@@ -1,6 +1,6 @@
 //! The nemesis's disk faults: slow, hanging, full and corrupted disks.
 
-use super::{MAX_FAULT_US, Nemesis, FollowUp};
+use super::{FollowUp, MAX_FAULT_US, Nemesis};
 use crate::disk::DiskCorruptionKind;
 use crate::plan::FaultKind;
 use crate::world::SimWorld;
@@ -9,12 +9,14 @@ use crate::world::SimWorld;
 const MAX_SLOW_FACTOR: u64 = 400;
 /// The longest hang of a disk, in µs. It exceeds the time after which a leader must step down.
 const MAX_HANG_US: u64 = 4_000_000;
-/// The longest time for which log writes are held back before a crash, in µs. A leader would step down soon after that.
+/// The longest time for which log writes are held back before a crash, in µs. A leader would step
+/// down soon after that.
 const MAX_LOG_DELAY_US: u64 = 1_200_000;
 /// The faults that may crash a machine while its log writes are held back.
 const CRASH_FAULTS: [FaultKind; 3] = [FaultKind::Kill, FaultKind::PowerLoss, FaultKind::Blackout];
 
-/// A scheduled crash that happens only if the machine's server has applied entries that are not yet on its disk.
+/// A scheduled crash that happens only if the machine's server has applied entries that are not yet
+/// on its disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingCrash {
     pub(super) at_us: u64,
@@ -23,7 +25,10 @@ pub(super) struct PendingCrash {
 }
 
 impl Nemesis {
-    /// Sometimes holds back the log writes of a machine under load, and schedules a crash for the end of that delay. The server can then crash with applied entries that are not on its disk. This overlaps with the fault that was just injected into `victim`, such as a full disk, a membership change or an upgrade.
+    /// Sometimes holds back the log writes of a machine under load, and schedules a crash for the
+    /// end of that delay. The server can then crash with applied entries that are not on its disk.
+    /// This overlaps with the fault that was just injected into `victim`, such as a full disk, a
+    /// membership change or an upgrade.
     pub(super) fn delay_log(&mut self, victim: usize, world: &mut SimWorld) {
         let crash = CRASH_FAULTS[world.prng.below(CRASH_FAULTS.len() as u64) as usize];
         if !world.plan.has(FaultKind::SlowDisk) || !world.plan.has(crash) {
@@ -62,17 +67,22 @@ impl Nemesis {
         self.schedule(MAX_FAULT_US, FollowUp::FreeDisk(host), world);
     }
 
-    /// Kills the process of a machine, and corrupts the disk while it is down. For [`FaultKind::BitRot`], it may instead flip a bit in the files or the memory of a process that keeps running.
+    /// Kills the process of a machine, and corrupts the disk while it is down. For
+    /// [`FaultKind::BitRot`], it may instead flip a bit in the files or the memory of a process
+    /// that keeps running.
     pub(super) fn corrupt(&mut self, fault: FaultKind, host: usize, world: &mut SimWorld) {
         if world.hosts[host].is_retired || !world.may_lose_data(host) {
             return;
         }
 
         let is_injected = match self.prng.below(3) {
-            // A server that is not a member yet could keep running with the corruption and become a voter, which the fault atlas does not account for.
+            // A server that is not a member yet could keep running with the corruption and become a
+            // voter, which the fault atlas does not account for.
             _ if !world.is_member(host) => false,
             0 if fault == FaultKind::BitRot => world.corrupt_running_disk(host),
-            // Memory is not corrupted in runs with full disks. The leader executes commands for a follower whose log is full, so a corrupt leader would still send wrong results to clients.
+            // Memory is not corrupted in runs with full disks. The leader executes commands for a
+            // follower whose log is full, so a corrupt leader would still send wrong results to
+            // clients.
             1 if fault == FaultKind::BitRot && !world.plan.has(FaultKind::FullDisk) => {
                 world.corrupt_memory(host)
             }
@@ -83,7 +93,11 @@ impl Nemesis {
         }
 
         let kinds: &[DiskCorruptionKind] = match fault {
-            FaultKind::LostWrite => &[DiskCorruptionKind::LostWrite, DiskCorruptionKind::LostEnd, DiskCorruptionKind::LostFile],
+            FaultKind::LostWrite => &[
+                DiskCorruptionKind::LostWrite,
+                DiskCorruptionKind::LostEnd,
+                DiskCorruptionKind::LostFile,
+            ],
             FaultKind::MisdirectedWrite => &[DiskCorruptionKind::MisdirectedWrite],
             _ => &[DiskCorruptionKind::BitRot],
         };

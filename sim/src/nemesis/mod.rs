@@ -1,7 +1,8 @@
-//! The nemesis, as in Jepsen: it injects random faults and operator actions one after the other, and reverts many of them later.
+//! The nemesis, as in Jepsen: it injects random faults and operator actions one after the other,
+//! and reverts many of them later.
 
-mod partitions;
 mod disks;
+mod partitions;
 
 use std::collections::BTreeMap;
 
@@ -24,19 +25,23 @@ const MAX_FAULT_US: u64 = 8_000_000;
 const MAX_PAUSE_US: u64 = 3_000_000;
 /// The most times that the simulated operator repeats the request to remove one member.
 const MAX_REMOVAL_REQUESTS: u64 = 40;
-/// The interval between repeated removal requests, in µs. A server drops such a request a little later unless it is repeated.
+/// The interval between repeated removal requests, in µs. A server drops such a request a little
+/// later unless it is repeated.
 const REMOVAL_INTERVAL_US: u64 = 250_000;
-/// The most times that the simulated operator repeats the request to finalize an upgrade, and the interval between the requests in µs.
+/// The most times that the simulated operator repeats the request to finalize an upgrade, and the
+/// interval between the requests in µs.
 const MAX_FINALIZE_REQUESTS: u64 = 10;
 const FINALIZE_INTERVAL_US: u64 = 100_000;
-/// The time without new faults after a machine that may bootstrap has lost its disk, in µs. The empty server needs this time to reach the existing cluster, or it would bootstrap a second one.
+/// The time without new faults after a machine that may bootstrap has lost its disk, in µs. The
+/// empty server needs this time to reach the existing cluster, or it would bootstrap a second one.
 const QUIET_US: u64 = 8_000_000;
 
 /// Injects the faults of a run.
 #[derive(Debug)]
 pub(super) struct Nemesis {
     prng: Prng,
-    /// The enabled faults that are injected at points in time, as opposed to those that are active during the whole run.
+    /// The enabled faults that are injected at points in time, as opposed to those that are active
+    /// during the whole run.
     faults: Vec<FaultKind>,
     interval_us: u64,
     /// The time of the next fault.
@@ -48,7 +53,8 @@ pub(super) struct Nemesis {
     pending_crash: Option<PendingCrash>,
 }
 
-/// A scheduled later effect of a fault, such as the end of a partition. A `usize` is the id of a machine.
+/// A scheduled later effect of a fault, such as the end of a partition. A `usize` is the id of a
+/// machine.
 #[derive(Clone, Debug)]
 enum FollowUp {
     /// Unblocks these network paths.
@@ -88,14 +94,16 @@ impl Nemesis {
         }
     }
 
-    /// Returns the time at which [`act`](Nemesis::act) must run next: for a fault, a follow-up or a pending crash.
+    /// Returns the time at which [`act`](Nemesis::act) must run next: for a fault, a follow-up or a
+    /// pending crash.
     pub(super) fn next_us(&self) -> u64 {
         let follow_up_us = self.follow_ups.keys().next().copied();
         let crash_us = self.pending_crash.map(|pending_crash| pending_crash.at_us);
         follow_up_us.into_iter().chain(crash_us).fold(self.next_us, u64::min)
     }
 
-    /// Applies the follow-ups of earlier faults that are due, and injects a new fault if it is time.
+    /// Applies the follow-ups of earlier faults that are due, and injects a new fault if it is
+    /// time.
     pub(super) fn act(&mut self, world: &mut SimWorld) {
         while let Some(entry) = self.follow_ups.first_entry()
             && *entry.key() <= world.now_us
@@ -119,7 +127,8 @@ impl Nemesis {
         let host = self.pick_target(world);
         self.inject(fault, host, world);
 
-        // Both of these can take another server down. After a wipe, the other servers may have to stay up so that the empty server finds them (`wipe_volume`).
+        // Both of these can take another server down. After a wipe, the other servers may have to
+        // stay up so that the empty server finds them (`wipe_volume`).
         if fault != FaultKind::Wipe {
             if world.plan.has(FaultKind::Upgrade) {
                 self.roll_out(world);
@@ -144,7 +153,8 @@ impl Nemesis {
             }
             FaultKind::PowerLoss => self.bring_down(host, world, SimWorld::lose_power),
             FaultKind::Blackout => {
-                (0..world.hosts.len()).for_each(|host_id| self.bring_down(host_id, world, SimWorld::lose_power));
+                (0..world.hosts.len())
+                    .for_each(|host_id| self.bring_down(host_id, world, SimWorld::lose_power));
             }
             FaultKind::Pause => {
                 world.hosts[host].paused_until_us = world.now_us + self.prng.below(MAX_PAUSE_US);
@@ -165,7 +175,8 @@ impl Nemesis {
             FaultKind::Join => self.join(host, world),
             FaultKind::Leave => self.leave(host, world),
             FaultKind::Transfer => {
-                (0..world.hosts.len()).for_each(|host_id| world.send_input(host_id, ProcessInput::Transfer));
+                (0..world.hosts.len())
+                    .for_each(|host_id| world.send_input(host_id, ProcessInput::Transfer));
             }
             FaultKind::Restart => {
                 world.stop(host);
@@ -187,9 +198,12 @@ impl Nemesis {
         }
     }
 
-    /// Advances a rolling upgrade: restarts one server that runs the previous release. If there is none, sometimes requests to finalize the upgrade.
+    /// Advances a rolling upgrade: restarts one server that runs the previous release. If there is
+    /// none, sometimes requests to finalize the upgrade.
     fn roll_out(&mut self, world: &mut SimWorld) {
-        let is_old = |host_id: &usize| world.has_previous_release(*host_id) && !world.hosts[*host_id].is_down();
+        let is_old = |host_id: &usize| {
+            world.has_previous_release(*host_id) && !world.hosts[*host_id].is_down()
+        };
         if let Some(old) = (0..world.hosts.len()).find(is_old) {
             self.inject(FaultKind::Restart, old, world);
         } else if self.prng.below(3) == 0 {
@@ -201,7 +215,8 @@ impl Nemesis {
         }
     }
 
-    /// Picks the machine for the next fault. In half of the cases it is the leader, because faults of the leader find more bugs.
+    /// Picks the machine for the next fault. In half of the cases it is the leader, because faults
+    /// of the leader find more bugs.
     fn pick_target(&mut self, world: &SimWorld) -> usize {
         let random_host = self.prng.below(world.hosts.len() as u64) as usize;
         let prefers_leader = self.prng.below(2) == 0;
@@ -209,7 +224,12 @@ impl Nemesis {
     }
 
     /// Ends the process of a machine with `end_process`, and starts it again later.
-    fn bring_down(&mut self, host: usize, world: &mut SimWorld, end_process: fn(&mut SimWorld, usize)) {
+    fn bring_down(
+        &mut self,
+        host: usize,
+        world: &mut SimWorld,
+        end_process: fn(&mut SimWorld, usize),
+    ) {
         if world.hosts[host].is_retired {
             return;
         }
@@ -218,9 +238,11 @@ impl Nemesis {
         self.start_later(host, MAX_DOWNTIME_US, world);
     }
 
-    /// Schedules the restart of a machine's process: after a short delay as by a process manager, or after up to `max_delay_us` as by a person.
+    /// Schedules the restart of a machine's process: after a short delay as by a process manager,
+    /// or after up to `max_delay_us` as by a person.
     fn start_later(&mut self, host: usize, max_delay_us: u64, world: &mut SimWorld) {
-        let max_delay_us = if self.prng.below(2) == 0 { max_delay_us } else { MAX_DOWNTIME_US / 50 };
+        let max_delay_us =
+            if self.prng.below(2) == 0 { max_delay_us } else { MAX_DOWNTIME_US / 50 };
         world.start_in(host, self.prng.below(max_delay_us));
     }
 
@@ -240,12 +262,14 @@ impl Nemesis {
             world.hosts.iter().filter(|host| !host.is_retired && !host.is_non_voter).count();
         let Some(id) = world.hosts[host].server().map(|server| server.id) else { return };
 
-        // The fault atlas counts a leaving server as lost at once, because other servers may fail before the removal is committed.
+        // The fault atlas counts a leaving server as lost at once, because other servers may fail
+        // before the removal is committed.
         if members > MIN_MEMBERS && world.may_lose_data(host) {
             world.atlas.mark_faulty(id);
             world.invariants.allow_removal(id);
 
-            // The server leaves by itself, is killed and removed as dead, or is removed through etcd's API.
+            // The server leaves by itself, is killed and removed as dead, or is removed through
+            // etcd's API.
             let mut request = FollowUp::Leave(host, id);
             if self.prng.below(2) == 0 {
                 self.bring_down(host, world, SimWorld::kill);
@@ -260,12 +284,21 @@ impl Nemesis {
                 self.follow_ups.entry(at_us).or_default().push(request.clone());
             }
 
-            self.schedule(MAX_REMOVAL_REQUESTS * REMOVAL_INTERVAL_US, FollowUp::CancelLeave(host), world);
-            self.schedule(MAX_REMOVAL_REQUESTS * REMOVAL_INTERVAL_US, FollowUp::Return(host), world);
+            self.schedule(
+                MAX_REMOVAL_REQUESTS * REMOVAL_INTERVAL_US,
+                FollowUp::CancelLeave(host),
+                world,
+            );
+            self.schedule(
+                MAX_REMOVAL_REQUESTS * REMOVAL_INTERVAL_US,
+                FollowUp::Return(host),
+                world,
+            );
         }
     }
 
-    /// Wipes the data of a machine and restarts it, unless too few intact copies of the data would remain.
+    /// Wipes the data of a machine and restarts it, unless too few intact copies of the data would
+    /// remain.
     fn wipe_volume(&mut self, host: usize, world: &mut SimWorld) {
         if !world.may_lose_data(host) {
             return;
@@ -283,8 +316,13 @@ impl Nemesis {
             world.invariants.counts.add(Seen::RenewedMachine);
         }
 
-        // The first machine keeps its permission to bootstrap only if it will find the existing cluster. That is certain only in the fault phase, because the simulated operator may stop the other servers at any time afterwards.
-        if host == 0 && world.sessions.phase == SessionPhase::Active && world.can_discover_cluster(host) {
+        // The first machine keeps its permission to bootstrap only if it will find the existing
+        // cluster. That is certain only in the fault phase, because the simulated operator may stop
+        // the other servers at any time afterwards.
+        if host == 0
+            && world.sessions.phase == SessionPhase::Active
+            && world.can_discover_cluster(host)
+        {
             self.end_all(world);
             self.quiet_until_us = world.now_us + QUIET_US;
             self.next_us = self.quiet_until_us;
@@ -294,7 +332,8 @@ impl Nemesis {
         self.start_later(host, MAX_DOWNTIME_US / 5, world);
     }
 
-    /// Ends the current faults: applies all scheduled follow-ups at once, and unblocks all network paths.
+    /// Ends the current faults: applies all scheduled follow-ups at once, and unblocks all network
+    /// paths.
     pub(super) fn end_all(&mut self, world: &mut SimWorld) {
         for follow_up in std::mem::take(&mut self.follow_ups).into_values().flatten() {
             follow_up.apply(world);
@@ -313,7 +352,9 @@ impl Nemesis {
 impl FollowUp {
     fn apply(self, world: &mut SimWorld) {
         match self {
-            FollowUp::Unblock(paths) => paths.into_iter().for_each(|path| world.network.unblock(path)),
+            FollowUp::Unblock(paths) => {
+                paths.into_iter().for_each(|path| world.network.unblock(path))
+            }
             FollowUp::Block(paths) => paths.into_iter().for_each(|path| world.network.block(path)),
             FollowUp::EndSlowdown(host) => world.hosts[host].disk.set_slow(1),
             FollowUp::FreeDisk(host) => world.hosts[host].disk.set_full(false),
@@ -332,7 +373,8 @@ impl FollowUp {
                 }
             }
             FollowUp::Remove(id) => {
-                (0..world.hosts.len()).for_each(|host_id| world.send_input(host_id, ProcessInput::Remove(id)));
+                (0..world.hosts.len())
+                    .for_each(|host_id| world.send_input(host_id, ProcessInput::Remove(id)));
             }
         }
     }

@@ -5,7 +5,7 @@
 //!   alone      1 | 2 3 4 5        ring     1 - 2 - 3 - 4 - 5 - 1
 //! ```
 
-use super::{MAX_FAULT_US, Nemesis, FollowUp};
+use super::{FollowUp, MAX_FAULT_US, Nemesis};
 use crate::network::NetworkPath;
 use crate::world::SimWorld;
 
@@ -13,7 +13,8 @@ use crate::world::SimWorld;
 const MAX_FLAPS: u64 = 8;
 /// The longest phase of a flapping partition, in µs.
 const MAX_FLAP_US: u64 = 700_000;
-/// The longest duration of a short partition, in µs. Half of all partitions are short, and end before peers time out.
+/// The longest duration of a short partition, in µs. Half of all partitions are short, and end
+/// before peers time out.
 const SHORT_PARTITION_US: u64 = 300_000;
 
 impl Nemesis {
@@ -26,11 +27,13 @@ impl Nemesis {
     pub(super) fn partition_one_way(&mut self, world: &mut SimWorld) {
         let host_count = world.hosts.len();
         let one_in = 2 + self.prng.below(6);
-        let paths: Vec<NetworkPath> = all_paths(host_count).filter(|_| self.prng.below(one_in) == 0).collect();
+        let paths: Vec<NetworkPath> =
+            all_paths(host_count).filter(|_| self.prng.below(one_in) == 0).collect();
         self.block_for_a_while(paths, world);
     }
 
-    /// Makes the paths across a random partition drop only large messages, as an MTU black hole does. Some paths do so in one direction only.
+    /// Makes the paths across a random partition drop only large messages, as an MTU black hole
+    /// does. Some paths do so in one direction only.
     pub(super) fn drop_large_messages(&mut self, victim: usize, world: &mut SimWorld) {
         let mut paths = self.draw_partition(victim, world);
         paths.retain(|_| self.prng.below(4) > 0);
@@ -52,7 +55,8 @@ impl Nemesis {
 
     fn block_for_a_while(&mut self, paths: Vec<NetworkPath>, world: &mut SimWorld) {
         paths.iter().for_each(|path| world.network.block(*path));
-        let max_duration_us = if self.prng.below(2) == 0 { SHORT_PARTITION_US } else { MAX_FAULT_US };
+        let max_duration_us =
+            if self.prng.below(2) == 0 { SHORT_PARTITION_US } else { MAX_FAULT_US };
         self.schedule(max_duration_us, FollowUp::Unblock(paths), world);
     }
 
@@ -62,11 +66,13 @@ impl Nemesis {
         let mut order: Vec<usize> = (0..host_count).collect();
         self.prng.shuffle(&mut order);
 
-        // Puts `victim` first, because the first machine is the one that the "alone" shape isolates.
+        // Puts `victim` first, because the first machine is the one that the "alone" shape
+        // isolates.
         order.retain(|host_id| *host_id != victim);
         order.insert(0, victim);
 
-        let position = |host: usize| order.iter().position(|host_id| *host_id == host).expect("each has one");
+        let position =
+            |host: usize| order.iter().position(|host_id| *host_id == host).expect("each has one");
         let middle = 1 + self.prng.below(host_count as u64 - 1) as usize;
         let shape = self.prng.below(4);
         let is_cut = |(from, to): &NetworkPath| {
@@ -86,5 +92,7 @@ impl Nemesis {
 }
 
 fn all_paths(host_count: usize) -> impl Iterator<Item = NetworkPath> {
-    (0..host_count).flat_map(move |from| (0..host_count).map(move |to| (from, to))).filter(|(a, b)| a != b)
+    (0..host_count)
+        .flat_map(move |from| (0..host_count).map(move |to| (from, to)))
+        .filter(|(a, b)| a != b)
 }

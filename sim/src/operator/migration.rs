@@ -1,4 +1,5 @@
-//! The operator's procedure for a migration in place from etcd: freeze etcd, then swap its program for mökv on each machine. Afterwards only a process supervisor acts.
+//! The operator's procedure for a migration in place from etcd: freeze etcd, then swap its program
+//! for mökv on each machine. Afterwards only a process supervisor acts.
 //!
 //! ```text
 //!   freeze a majority ──> swap some ──> swap the others ──> all serve one cluster, with etcd's last data
@@ -6,7 +7,9 @@
 //!         └─── thaw, write <──┴── start etcd again, on enough of them
 //! ```
 //!
-//! Some members miss a freeze or a thaw, and servers with outdated data keep running. The flags of a member name all other members, only the earlier ones as under kubeadm, or none. No write that etcd has acknowledged may be lost.
+//! Some members miss a freeze or a thaw, and servers with outdated data keep running. The flags of
+//! a member name all other members, only the earlier ones as under kubeadm, or none. No write that
+//! etcd has acknowledged may be lost.
 
 use super::SimOperator;
 use crate::invariants::Seen;
@@ -32,7 +35,8 @@ impl SimOperator<'_> {
         let quorum = self.pick_quorum(&etcd);
         etcd.freeze(self.world, &quorum);
 
-        // Each further backup stands for the writes of one aborted migration, in which etcd runs again.
+        // Each further backup stands for the writes of one aborted migration, in which etcd runs
+        // again.
         for data in states {
             let count = 1 + self.prng.below(quorum.len() as u64) as usize;
             self.switch_to_mokv(&mut etcd, count)?;
@@ -52,7 +56,8 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Saves one to three backups of the running cluster, each with later writes than the one before. They serve as the successive states of etcd.
+    /// Saves one to three backups of the running cluster, each with later writes than the one
+    /// before. They serve as the successive states of etcd.
     fn save_states(&mut self) -> Result<Vec<SimBackup>, PropertyViolation> {
         let mut states = Vec::new();
         for _ in 0..=self.prng.below(3) {
@@ -75,7 +80,11 @@ impl SimOperator<'_> {
     }
 
     /// Starts mökv instead of etcd on up to `count` more machines, together or one by one.
-    fn switch_to_mokv(&mut self, etcd: &mut SimEtcd, count: usize) -> Result<(), PropertyViolation> {
+    fn switch_to_mokv(
+        &mut self,
+        etcd: &mut SimEtcd,
+        count: usize,
+    ) -> Result<(), PropertyViolation> {
         let mut machines = self.shuffled_hosts();
         let at_once = self.one_in(3);
         machines.retain(|host_id| self.world.kept_down.contains(host_id));
@@ -94,8 +103,13 @@ impl SimOperator<'_> {
         etcd.check(self.world)
     }
 
-    /// Starts etcd again, on all machines or on a random subset. Returns whether a majority runs etcd afterwards.
-    fn revert_to_etcd(&mut self, etcd: &mut SimEtcd, on_all_machines: bool) -> Result<bool, PropertyViolation> {
+    /// Starts etcd again, on all machines or on a random subset. Returns whether a majority runs
+    /// etcd afterwards.
+    fn revert_to_etcd(
+        &mut self,
+        etcd: &mut SimEtcd,
+        on_all_machines: bool,
+    ) -> Result<bool, PropertyViolation> {
         let mut all_start = true;
         for host_id in self.shuffled_hosts() {
             if !etcd.running.contains(&host_id) && (on_all_machines || self.one_in(2)) {
@@ -110,8 +124,13 @@ impl SimOperator<'_> {
         Ok(etcd.running.len() > self.world.hosts.len() / 2)
     }
 
-    /// Thaws etcd, lets it acknowledge more writes, and freezes it again. Some members do not commit their database in between, so it still has the alarm of the earlier freeze.
-    fn thaw_and_freeze(&mut self, etcd: &mut SimEtcd, data: SimBackup) -> Result<(), PropertyViolation> {
+    /// Thaws etcd, lets it acknowledge more writes, and freezes it again. Some members do not
+    /// commit their database in between, so it still has the alarm of the earlier freeze.
+    fn thaw_and_freeze(
+        &mut self,
+        etcd: &mut SimEtcd,
+        data: SimBackup,
+    ) -> Result<(), PropertyViolation> {
         let quorum = self.pick_quorum(etcd);
         etcd.thaw(self.world, &quorum, data);
         for host_id in quorum {
@@ -121,7 +140,8 @@ impl SimOperator<'_> {
         }
 
         if self.one_in(3) {
-            // The operator forgets to freeze etcd again and swaps all machines. No cluster may be bootstrapped from that data.
+            // The operator forgets to freeze etcd again and swaps all machines. No cluster may be
+            // bootstrapped from that data.
             self.switch_to_mokv(etcd, usize::MAX)?;
             if !self.revert_to_etcd(etcd, true)? {
                 let detail = "a cluster is founded after a thaw".to_owned();

@@ -1,13 +1,18 @@
-//! A simulated operator who loses a cluster and recovers it, while the nemesis and the clients keep running.
+//! A simulated operator who loses a cluster and recovers it, while the nemesis and the clients keep
+//! running.
 //!
 //! ```text
 //!   a healthy cluster ── a procedure, under all faults ── the faults end ── remedies ── one cluster serves
 //!                        (`procedures`)                                     (`remedies`)
 //! ```
 //!
-//! A procedure, such as a restore, may be left half done or have its steps in the wrong order. Afterwards all machines run. The operator then applies only the remedies that the servers report, and wipes the members of the clusters that were replaced. A run may end with a procedure after which no operator helps (`unattended`).
+//! A procedure, such as a restore, may be left half done or have its steps in the wrong order.
+//! Afterwards all machines run. The operator then applies only the remedies that the servers
+//! report, and wipes the members of the clusters that were replaced. A run may end with a procedure
+//! after which no operator helps (`unattended`).
 //!
-//! A cluster is identified by its *origin*: the number of the bootstrap, restore or forced recovery that created it.
+//! A cluster is identified by its *origin*: the number of the bootstrap, restore or forced recovery
+//! that created it.
 
 mod migration;
 mod procedures;
@@ -17,14 +22,15 @@ mod unattended;
 use std::collections::BTreeMap;
 
 use crate::nemesis::Nemesis;
-use crate::plan::{RunPlan, OperatorProcedure};
+use crate::plan::{OperatorProcedure, RunPlan};
 use crate::violation::PropertyViolation;
 use crate::world::{SimBackup, SimWorld};
 use mokv::prng::Prng;
 
 /// The interval at which the operator polls the state of the servers, in µs.
 const POLL_US: u64 = 250_000;
-/// The upper limit for the mean time between two faults during a procedure, in ms. A procedure takes only some seconds, so rarer faults would mostly miss it.
+/// The upper limit for the mean time between two faults during a procedure, in ms. A procedure
+/// takes only some seconds, so rarer faults would mostly miss it.
 const MAX_FAULT_INTERVAL_MS: u64 = 2_000;
 /// The longest delay before a process starts after the operator has started it, in µs.
 const MAX_START_DELAY_US: u64 = 2_000_000;
@@ -34,13 +40,16 @@ pub(crate) struct SimOperator<'a> {
     world: &'a mut SimWorld,
     prng: Prng,
     nemesis: Option<Nemesis>,
-    /// Identifies the cluster that must serve in the end, by the number of the bootstrap, restore or forced recovery that created it.
+    /// Identifies the cluster that must serve in the end, by the number of the bootstrap, restore
+    /// or forced recovery that created it.
     target_origin: usize,
-    /// The number of the latest bootstrap, restore or forced recovery that the operator has observed.
+    /// The number of the latest bootstrap, restore or forced recovery that the operator has
+    /// observed.
     newest_origin: usize,
     /// A backup from before the procedure, which is restored if no machine has any data left.
     backup: Option<SimBackup>,
-    /// For each serving process, by machine and process id, the time from which every starting server must be able to discover it.
+    /// For each serving process, by machine and process id, the time from which every starting
+    /// server must be able to discover it.
     discoverable_at_us: BTreeMap<(usize, u32), u64>,
 }
 
@@ -51,7 +60,8 @@ pub(crate) fn run_procedures(world: &mut SimWorld) -> Result<(), PropertyViolati
         let machine_count = world.hosts.len();
         world.hosts.iter_mut().for_each(|host| host.initial_cluster_size = machine_count);
 
-        // All other procedures may make any machine an initial member of a new cluster, which a non-voter cannot be.
+        // All other procedures may make any machine an initial member of a new cluster, which a
+        // non-voter cannot be.
         if !matches!(
             procedure,
             OperatorProcedure::Force
@@ -77,7 +87,8 @@ pub(crate) fn run_procedures(world: &mut SimWorld) -> Result<(), PropertyViolati
 }
 
 impl SimOperator<'_> {
-    /// Creates an operator whose target is the cluster that the clients use, and saves a backup of that cluster from its leader.
+    /// Creates an operator whose target is the cluster that the clients use, and saves a backup of
+    /// that cluster from its leader.
     pub(crate) fn new(world: &mut SimWorld) -> SimOperator<'_> {
         let target_origin = world.invariants.active_origin();
         let newest_origin = world.invariants.newest_origin();
@@ -107,8 +118,13 @@ impl SimOperator<'_> {
         self.wait(duration_us, |_| false).map(drop)
     }
 
-    /// Runs the simulation, and the nemesis if there is one, until `condition` returns true. Returns false if that takes longer than `limit_us`.
-    fn wait(&mut self, limit_us: u64, condition: impl Fn(&SimWorld) -> bool) -> Result<bool, PropertyViolation> {
+    /// Runs the simulation, and the nemesis if there is one, until `condition` returns true.
+    /// Returns false if that takes longer than `limit_us`.
+    fn wait(
+        &mut self,
+        limit_us: u64,
+        condition: impl Fn(&SimWorld) -> bool,
+    ) -> Result<bool, PropertyViolation> {
         let end_us = self.world.now_us + limit_us;
         while !condition(self.world) {
             if self.world.now_us >= end_us {
@@ -122,7 +138,9 @@ impl SimOperator<'_> {
         Ok(true)
     }
 
-    /// Makes the newest cluster the operator's target, and switches the clients to it once it has committed an entry. From then on the nemesis may destroy data again, unless a restored machine has yet to join.
+    /// Makes the newest cluster the operator's target, and switches the clients to it once it has
+    /// committed an entry. From then on the nemesis may destroy data again, unless a restored
+    /// machine has yet to join.
     fn follow_newest_cluster(&mut self) {
         let SimWorld { invariants, hosts, is_replacing_cluster: is_fragile, .. } = &mut *self.world;
         let latest = invariants.newest_origin();
@@ -169,7 +187,8 @@ impl SimOperator<'_> {
         if self.one_in(2) {
             self.world.delete_data(host_id, "member");
         }
-        if !self.world.hosts[host_id].disk.paths().is_empty() || self.world.hosts[host_id].node_id.is_some()
+        if !self.world.hosts[host_id].disk.paths().is_empty()
+            || self.world.hosts[host_id].node_id.is_some()
         {
             self.world.wipe(host_id);
         }

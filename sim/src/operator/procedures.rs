@@ -1,4 +1,5 @@
-//! The recovery procedures of the manual and of etcd's tools, as the simulated operator runs them, including typical operator errors.
+//! The recovery procedures of the manual and of etcd's tools, as the simulated operator runs them,
+//! including typical operator errors.
 
 use super::{POLL_US, SimOperator};
 use crate::disk::DiskCorruptionKind;
@@ -9,13 +10,17 @@ use crate::world::{SimRestore, SimWorld};
 
 /// The longest pause between two steps of a procedure, in µs.
 const MAX_STEP_PAUSE_US: u64 = 3_000_000;
-/// The longest wait for the result of a step, in µs. After that the operator continues without the result.
+/// The longest wait for the result of a step, in µs. After that the operator continues without the
+/// result.
 const RESULT_TIMEOUT_US: u64 = 10_000_000;
 /// The most attempts of a restore. Each attempt may fail because of a crash or a full disk.
 const RESTORE_TRIES: u32 = 100;
 
 impl SimOperator<'_> {
-    pub(super) fn run_procedure(&mut self, procedure: OperatorProcedure) -> Result<(), PropertyViolation> {
+    pub(super) fn run_procedure(
+        &mut self,
+        procedure: OperatorProcedure,
+    ) -> Result<(), PropertyViolation> {
         match procedure {
             OperatorProcedure::Found => self.bootstrap_anew(),
             OperatorProcedure::Restore => self.restore()?,
@@ -28,7 +33,8 @@ impl SimOperator<'_> {
         self.pause(2 * MAX_STEP_PAUSE_US)
     }
 
-    /// Wipes all machines, and starts them with their initial settings so that they bootstrap a new cluster.
+    /// Wipes all machines, and starts them with their initial settings so that they bootstrap a new
+    /// cluster.
     fn bootstrap_anew(&mut self) {
         self.world.is_replacing_cluster = true;
         self.world.invariants.expect_bootstrap();
@@ -40,10 +46,12 @@ impl SimOperator<'_> {
         }
     }
 
-    /// Saves a backup, and later restores it on one, some or all machines. Some machines are powered off during the restore, and return with their old data.
+    /// Saves a backup, and later restores it on one, some or all machines. Some machines are
+    /// powered off during the restore, and return with their old data.
     fn restore(&mut self) -> Result<(), PropertyViolation> {
         self.pause(MAX_STEP_PAUSE_US)?;
-        let saved = self.shuffled_hosts().into_iter().find_map(|host_id| self.world.save_backup(host_id));
+        let saved =
+            self.shuffled_hosts().into_iter().find_map(|host_id| self.world.save_backup(host_id));
         let Some(backup) = saved.or(self.backup.clone()) else { return Ok(()) };
         self.pause(MAX_STEP_PAUSE_US)?;
 
@@ -59,13 +67,18 @@ impl SimOperator<'_> {
         let listed = [&present[..1], present, &machines, &machines][self.prng.below(4) as usize];
         let listed = if is_etcdutl { listed } else { &[] };
 
-        // Several machines get the backup only if the servers are given the number of members. Without it, restored servers agree on one cluster only while they can reach each other.
+        // Several machines get the backup only if the servers are given the number of members.
+        // Without it, restored servers agree on one cluster only while they can reach each other.
         let max_copies = match self.world.plan.bootstrap_mode {
             _ if is_etcdutl => listed.len().min(present.len()),
             BootstrapMode::Together => present.len(),
             BootstrapMode::One | BootstrapMode::Majority => 1,
         };
-        let copies = if self.one_in(2) { max_copies } else { 1 + self.prng.below(max_copies as u64) as usize };
+        let copies = if self.one_in(2) {
+            max_copies
+        } else {
+            1 + self.prng.below(max_copies as u64) as usize
+        };
 
         let restore = self.world.prepare_restore(backup, listed);
         present[copies..].iter().for_each(|host_id| self.stop_and_wipe(*host_id));
@@ -81,8 +94,13 @@ impl SimOperator<'_> {
         self.start_in_any_order(present, lost)
     }
 
-    /// Replaces a machine's data by the files that `etcdutl snapshot restore` writes. Sometimes the old server runs once more before that.
-    fn restore_with_etcdutl(&mut self, host_id: usize, restore: &SimRestore) -> Result<(), PropertyViolation> {
+    /// Replaces a machine's data by the files that `etcdutl snapshot restore` writes. Sometimes the
+    /// old server runs once more before that.
+    fn restore_with_etcdutl(
+        &mut self,
+        host_id: usize,
+        restore: &SimRestore,
+    ) -> Result<(), PropertyViolation> {
         if self.one_in(8) {
             self.world.kept_down.remove(&host_id);
             self.world.start(host_id);
@@ -97,7 +115,11 @@ impl SimOperator<'_> {
     }
 
     /// Runs `mokv snapshot restore` in an empty directory, until it succeeds.
-    pub(super) fn restore_with_mokv(&mut self, host_id: usize, restore: &SimRestore) -> Result<(), PropertyViolation> {
+    pub(super) fn restore_with_mokv(
+        &mut self,
+        host_id: usize,
+        restore: &SimRestore,
+    ) -> Result<(), PropertyViolation> {
         self.stop_and_wipe(host_id);
         for _ in 0..RESTORE_TRIES {
             if self.world.restore(host_id, restore) {
@@ -105,8 +127,10 @@ impl SimOperator<'_> {
             }
 
             self.pause(MAX_STEP_PAUSE_US / 4)?;
-            // A failed restore can simply be repeated, unless it has already written the identity file.
-            if self.world.hosts[host_id].disk.paths().iter().any(|path| path.ends_with("identity")) {
+            // A failed restore can simply be repeated, unless it has already written the identity
+            // file.
+            if self.world.hosts[host_id].disk.paths().iter().any(|path| path.ends_with("identity"))
+            {
                 self.stop_and_wipe(host_id);
             }
         }
@@ -115,8 +139,13 @@ impl SimOperator<'_> {
         Err(PropertyViolation { property: CheckedProperty::Restore, detail })
     }
 
-    /// Starts the `new` machines. The `old` machines, which still have their old data, start before them, among them, or only after the faults have ended.
-    fn start_in_any_order(&mut self, new: &[usize], old: &[usize]) -> Result<(), PropertyViolation> {
+    /// Starts the `new` machines. The `old` machines, which still have their old data, start before
+    /// them, among them, or only after the faults have ended.
+    fn start_in_any_order(
+        &mut self,
+        new: &[usize],
+        old: &[usize],
+    ) -> Result<(), PropertyViolation> {
         let mut order = [new, old].concat();
         match self.prng.below(3) {
             0 => order.reverse(),
@@ -133,12 +162,14 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Simulates the loss of all machines but one, and starts the survivor with `force-new-cluster`. Sometimes the survivor is forced twice.
+    /// Simulates the loss of all machines but one, and starts the survivor with
+    /// `force-new-cluster`. Sometimes the survivor is forced twice.
     fn force(&mut self) -> Result<(), PropertyViolation> {
         self.pause(MAX_STEP_PAUSE_US)?;
         let mut machines = self.shuffled_hosts();
         let has_data = |world: &SimWorld, host_id: usize| world.save_backup(host_id).is_some();
-        let Some(position) = machines.iter().position(|host_id| has_data(self.world, *host_id)) else {
+        let Some(position) = machines.iter().position(|host_id| has_data(self.world, *host_id))
+        else {
             return Ok(());
         };
 
@@ -147,7 +178,8 @@ impl SimOperator<'_> {
             self.begin_healing(survivor)?;
         }
 
-        // Some of the other machines are replaced by empty ones. The rest keep their old data, and may return.
+        // Some of the other machines are replaced by empty ones. The rest keep their old data, and
+        // may return.
         self.world.is_replacing_cluster = true;
         machines.iter().for_each(|host_id| self.stop(*host_id));
         let (replaced, lost) =
@@ -162,7 +194,8 @@ impl SimOperator<'_> {
 
         self.stop(survivor);
         let mut lost = lost.to_vec();
-        // Sometimes the data is forced on another machine, but only if the flag is sure to take effect. A copy that ignored the flag would run beside its original with the same id.
+        // Sometimes the data is forced on another machine, but only if the flag is sure to take
+        // effect. A copy that ignored the flag would run beside its original with the same id.
         let host = &self.world.hosts[survivor];
         let is_copyable = host.expected_recovery.is_none()
             && has_data(self.world, survivor)
@@ -180,7 +213,8 @@ impl SimOperator<'_> {
         self.start_in_any_order(replaced, &lost)
     }
 
-    /// Stops some machines, and tries `mokv recover` on each of the others until it succeeds. A majority may be left, in which case the command must not act.
+    /// Stops some machines, and tries `mokv recover` on each of the others until it succeeds. A
+    /// majority may be left, in which case the command must not act.
     fn recover_by_command(&mut self) -> Result<(), PropertyViolation> {
         self.pause(MAX_STEP_PAUSE_US)?;
         self.world.is_replacing_cluster = true;
@@ -214,7 +248,8 @@ impl SimOperator<'_> {
         self.start_in_any_order(&[survivors, replaced].concat(), lost)
     }
 
-    /// Runs `mokv recover` on a machine, and confirms any plan that it proposes. Returns whether a new cluster was created before the timeout.
+    /// Runs `mokv recover` on a machine, and confirms any plan that it proposes. Returns whether a
+    /// new cluster was created before the timeout.
     fn recover_on(&mut self, host_id: usize) -> Result<bool, PropertyViolation> {
         let newest = self.world.invariants.newest_origin();
         for _ in 0..RESULT_TIMEOUT_US / POLL_US {
@@ -223,7 +258,9 @@ impl SimOperator<'_> {
                 Some(Err(_)) => break,
                 Some(Ok(plan)) => {
                     self.world.order_recovery(host_id, &plan);
-                    self.wait(2 * RESULT_TIMEOUT_US, |world| world.hosts[host_id].recovery_outcome.is_some())?;
+                    self.wait(2 * RESULT_TIMEOUT_US, |world| {
+                        world.hosts[host_id].recovery_outcome.is_some()
+                    })?;
                     self.pause(MAX_STEP_PAUSE_US)?;
                     break;
                 }
@@ -251,7 +288,10 @@ impl SimOperator<'_> {
     pub(super) fn copy_data_dir(&mut self, from: usize, to: usize) {
         let image = self.world.hosts[from].disk.to_image();
         let restore = self.world.hosts[from].restore_origin;
-        self.world.hosts[from].node_id.into_iter().for_each(|id| self.world.invariants.on_directory_copied(id));
+        self.world.hosts[from]
+            .node_id
+            .into_iter()
+            .for_each(|id| self.world.invariants.on_directory_copied(id));
         self.stop(to);
         self.world.wipe(to);
         self.world.hosts[to].disk.write_image(&image);
@@ -259,7 +299,8 @@ impl SimOperator<'_> {
         self.world.invariants.counts.add(Seen::CopiedDirectory);
     }
 
-    /// Restarts a server with `force-new-cluster`. Returns whether it created a new cluster before the timeout.
+    /// Restarts a server with `force-new-cluster`. Returns whether it created a new cluster before
+    /// the timeout.
     pub(super) fn force_on(&mut self, host_id: usize) -> Result<bool, PropertyViolation> {
         let newest = self.world.invariants.newest_origin();
         self.world.hosts[host_id].is_forced = true;
@@ -272,12 +313,14 @@ impl SimOperator<'_> {
         self.stop(host_id);
         self.world.hosts[host_id].start_error = None;
         self.start(host_id);
-        let has_finished_start =
-            |world: &SimWorld| world.hosts[host_id].server().is_some() || world.hosts[host_id].start_error.is_some();
+        let has_finished_start = |world: &SimWorld| {
+            world.hosts[host_id].server().is_some() || world.hosts[host_id].start_error.is_some()
+        };
         self.wait(RESULT_TIMEOUT_US, has_finished_start).map(drop)
     }
 
-    /// Cuts a member off from a working cluster, and forces a new cluster on it by mistake. The original cluster remains the operator's target.
+    /// Cuts a member off from a working cluster, and forces a new cluster on it by mistake. The
+    /// original cluster remains the operator's target.
     fn force_by_mistake(&mut self) -> Result<(), PropertyViolation> {
         let host_id = self.shuffled_hosts()[0];
         let old = self.target_origin;
@@ -295,7 +338,8 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Copies all data directories while their servers run, and later puts the copies back, as kubeadm's rollback does.
+    /// Copies all data directories while their servers run, and later puts the copies back, as
+    /// kubeadm's rollback does.
     fn roll_back(&mut self) -> Result<(), PropertyViolation> {
         let copies = self.world.copy_all();
         self.pause(3 * MAX_STEP_PAUSE_US)?;

@@ -1,4 +1,5 @@
-//! Ends the faults after a procedure, and applies the remedies that the servers report until all of them serve one cluster.
+//! Ends the faults after a procedure, and applies the remedies that the servers report until all of
+//! them serve one cluster.
 //!
 //! | a server | the operator |
 //! |---|---|
@@ -10,20 +11,22 @@
 use std::collections::BTreeSet;
 
 use super::{POLL_US, SimOperator};
-use crate::liveness;
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::host::SimHost;
 use crate::invariants::Seen;
+use crate::liveness;
 use crate::server::SimServer;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::{SimBackup, SimWorld};
 use mokv::replica::lifecycle::startup::StartRemedy;
-use mokv::replica::{NotReadyReason, ClusterWaitReason};
-use mokv::types::{Index, NodeId, MemberEntry};
+use mokv::replica::{ClusterWaitReason, NotReadyReason};
+use mokv::types::{Index, MemberEntry, NodeId};
 
-/// The time within which a member of a replaced cluster must stop once it can reach the cluster that was forced from it, in µs.
+/// The time within which a member of a replaced cluster must stop once it can reach the cluster
+/// that was forced from it, in µs.
 const FENCING_TIMEOUT_US: u64 = 15_000_000;
-/// The time for which a server may wait for a cluster before the operator acts on the reason that it reports, in µs.
+/// The time for which a server may wait for a cluster before the operator acts on the reason that
+/// it reports, in µs.
 const WAIT_TIMEOUT_US: u64 = 15_000_000;
 /// The time within which all servers must serve after the faults have ended, in µs.
 const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
@@ -31,7 +34,8 @@ const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
 const WRITE_TIMEOUT_US: u64 = 10_000_000;
 
 impl SimOperator<'_> {
-    /// Ends all faults, and starts all machines. Reports a violation if a member of a replaced cluster keeps running instead of being fenced.
+    /// Ends all faults, and starts all machines. Reports a violation if a member of a replaced
+    /// cluster keeps running instead of being fenced.
     pub(super) fn end_faults(&mut self) -> Result<(), PropertyViolation> {
         if let Some(mut nemesis) = self.nemesis.take() {
             nemesis.end_all(self.world);
@@ -58,12 +62,14 @@ impl SimOperator<'_> {
 
         self.wait(limit_us, |world| find_unfenced_member(world).is_none())?;
         find_unfenced_member(self.world).map_or(Ok(()), |host_id| {
-            let detail = format!("n{} reaches the cluster that was forced from its own", host_id + 1);
+            let detail =
+                format!("n{} reaches the cluster that was forced from its own", host_id + 1);
             Err(PropertyViolation { property: CheckedProperty::Fencing, detail })
         })
     }
 
-    /// Applies remedies until all servers serve the target cluster with the expected data. Reports a violation if that takes too long.
+    /// Applies remedies until all servers serve the target cluster with the expected data. Reports
+    /// a violation if that takes too long.
     pub(crate) fn recover(&mut self) -> Result<(), PropertyViolation> {
         self.end_faults()?;
         let end_us = self.world.deadline_us(RECOVERY_TIMEOUT_US);
@@ -95,17 +101,30 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Checks that each of `machines` serves the target cluster: it is ready, accepts a write, and has the expected data. Returns a description of the first one that does not serve, or `None` if all do.
-    pub(super) fn find_not_serving(&mut self, machines: &[usize]) -> Result<Option<String>, PropertyViolation> {
+    /// Checks that each of `machines` serves the target cluster: it is ready, accepts a write, and
+    /// has the expected data. Returns a description of the first one that does not serve, or `None`
+    /// if all do.
+    pub(super) fn find_not_serving(
+        &mut self,
+        machines: &[usize],
+    ) -> Result<Option<String>, PropertyViolation> {
         for host in machines.iter().map(|host_id| &self.world.hosts[*host_id]) {
             let Some(server) = host.server() else {
                 return Ok(Some(format!("{} does not run: {:?}", host.name(), host.start_error)));
             };
 
             let replica = server.service.replica();
-            let not_ready = replica.status().not_ready_reason.filter(|reason| *reason != NotReadyReason::NotVoting);
-            let is_followed = self.is_in_target_cluster(server.id) && self.world.invariants.is_in_active_cluster(server.id);
-            if not_ready.is_some() || server.is_healing || host.expected_recovery.is_some() || !is_followed {
+            let not_ready = replica
+                .status()
+                .not_ready_reason
+                .filter(|reason| *reason != NotReadyReason::NotVoting);
+            let is_followed = self.is_in_target_cluster(server.id)
+                && self.world.invariants.is_in_active_cluster(server.id);
+            if not_ready.is_some()
+                || server.is_healing
+                || host.expected_recovery.is_some()
+                || !is_followed
+            {
                 let name = host.name();
                 let waiting = replica.wait_reason();
                 return Ok(Some(format!("{name} does not serve: {not_ready:?}, {waiting:?}")));
@@ -116,7 +135,8 @@ impl SimOperator<'_> {
         let operations = Vec::from_iter(machines.iter().map(|&host_id| {
             let client = world.workload.add_client();
             let value = world.workload.new_value();
-            // A cluster at its memory limit commits only deletes, so runs with a limit probe with a delete.
+            // A cluster at its memory limit commits only deletes, so runs with a limit probe with a
+            // delete.
             let call = match world.plan.limits_memory() {
                 true => ClientCall::Delete { key: WorkloadKey(0) },
                 false => ClientCall::Set { key: WorkloadKey(0), value },
@@ -124,7 +144,9 @@ impl SimOperator<'_> {
             world.invoke(client, call, host_id)
         }));
 
-        let is_done = |response: &CallResult| matches!(response, CallResult::Written(_) | CallResult::Read(None));
+        let is_done = |response: &CallResult| {
+            matches!(response, CallResult::Written(_) | CallResult::Read(None))
+        };
         if !liveness::all_succeed(world, operations, is_done, WRITE_TIMEOUT_US)? {
             return Ok(Some("a server is ready, and takes no write".to_owned()));
         }
@@ -146,7 +168,8 @@ impl SimOperator<'_> {
         self.world.invariants.origin_of(id) == self.target_origin
     }
 
-    /// Wipes the servers that have data of another cluster than the target. A server without any data is left alone, because it must leave such a cluster by itself.
+    /// Wipes the servers that have data of another cluster than the target. A server without any
+    /// data is left alone, because it must leave such a cluster by itself.
     fn wipe_replaced_members(&mut self) {
         for host_id in 0..self.world.hosts.len() {
             let is_replaced = |server: &SimServer| {
@@ -160,7 +183,8 @@ impl SimOperator<'_> {
         }
     }
 
-    /// Restarts the machines whose servers finished leaving the cluster only after the faults had ended.
+    /// Restarts the machines whose servers finished leaving the cluster only after the faults had
+    /// ended.
     fn start_retired(&mut self) {
         for host_id in 0..self.world.hosts.len() {
             if self.world.hosts[host_id].is_retired {
@@ -177,8 +201,11 @@ impl SimOperator<'_> {
     /// Applies the remedy that the start error of a machine names, if its last start has failed.
     fn remedy_start_error(&mut self, host_id: usize) -> Result<(), PropertyViolation> {
         let Some(error) = self.world.hosts[host_id].start_error.clone() else { return Ok(()) };
-        let is_in_target = self.world.hosts[host_id].node_id.is_some_and(|id| self.is_in_target_cluster(id));
-        let serves = |server: &SimServer| self.is_in_target_cluster(server.id) && server.service.replica().is_serving();
+        let is_in_target =
+            self.world.hosts[host_id].node_id.is_some_and(|id| self.is_in_target_cluster(id));
+        let serves = |server: &SimServer| {
+            self.is_in_target_cluster(server.id) && server.service.replica().is_serving()
+        };
         let others_serve = self.world.hosts.iter().filter_map(SimHost::server).any(serves);
 
         match &error.remedy {
@@ -187,7 +214,8 @@ impl SimOperator<'_> {
                 let host = &mut self.world.hosts[host_id];
                 host.is_forced = false;
                 host.start_error = None;
-                // A machine without a node id of its own has a copy of another member's directory, which must not run beside that member.
+                // A machine without a node id of its own has a copy of another member's directory,
+                // which must not run beside that member.
                 if host.node_id.is_none() {
                     self.replace(host_id);
                 }
@@ -201,18 +229,24 @@ impl SimOperator<'_> {
             StartRemedy::Salvage(_) if others_serve => self.replace(host_id),
             StartRemedy::Salvage(dir) if self.has_lost_majority() => {
                 let member_dir = self.world.hosts[host_id].disk.member_dir().relative_path();
-                let saved = [dir, member_dir].into_iter().filter_map(|dir| self.world.salvage(host_id, dir));
+                let saved = [dir, member_dir]
+                    .into_iter()
+                    .filter_map(|dir| self.world.salvage(host_id, dir));
                 self.restore_on(host_id, saved.max_by_key(SimBackup::index))?;
                 self.world.invariants.counts.add(Seen::Salvage);
             }
             StartRemedy::Salvage(_) => return Ok(()),
-            // A member that has not written its end mark yet looks like a member of release 0.3.0, so start-up cannot choose between its data and the restore.
+            // A member that has not written its end mark yet looks like a member of release 0.3.0,
+            // so start-up cannot choose between its data and the restore.
             StartRemedy::KeepOne if self.world.hosts[host_id].has_pending_restore => {
                 self.stop(host_id);
                 self.world.keep_only_restore(host_id);
                 self.start(host_id);
             }
-            StartRemedy::Upgrade | StartRemedy::Import | StartRemedy::KeepOne | StartRemedy::RestoreAgain => {
+            StartRemedy::Upgrade
+            | StartRemedy::Import
+            | StartRemedy::KeepOne
+            | StartRemedy::RestoreAgain => {
                 let detail = format!("n{} is refused without cause: {error}", host_id + 1);
                 return Err(PropertyViolation { property: CheckedProperty::Remedy, detail });
             }
@@ -235,18 +269,24 @@ impl SimOperator<'_> {
             && (in_play.is_empty() || !in_play.iter().all(has_quorum))
     }
 
-    /// If the target cluster has lost its majority, forces a new cluster on the member with the longest log among those that report the loss.
+    /// If the target cluster has lost its majority, forces a new cluster on the member with the
+    /// longest log among those that report the loss.
     fn regain_majority(&mut self) -> Result<(), PropertyViolation> {
         let reports = self.world.hosts.iter().filter_map(|host| {
             let status = host.server()?.service.replica().status();
-            let is_lost = status.not_ready_reason == Some(NotReadyReason::NoMajority) && self.is_in_target_cluster(status.id);
+            let is_lost = status.not_ready_reason == Some(NotReadyReason::NoMajority)
+                && self.is_in_target_cluster(status.id);
             is_lost.then_some((status.last_index, host.id))
         });
 
-        let is_forcing = self.world.hosts.iter().any(|host| host.is_forced && host.server().is_none());
-        if let Some((_, host_id)) = reports.max().filter(|_| !is_forcing && self.has_lost_majority()) {
+        let is_forcing =
+            self.world.hosts.iter().any(|host| host.is_forced && host.server().is_none());
+        if let Some((_, host_id)) =
+            reports.max().filter(|_| !is_forcing && self.has_lost_majority())
+        {
             self.world.invariants.counts.add(Seen::Remedy);
-            // `force-new-cluster` takes effect only once. It works again only after a start without it.
+            // `force-new-cluster` takes effect only once. It works again only after a start without
+            // it.
             if std::mem::take(&mut self.world.hosts[host_id].is_forced) {
                 self.stop(host_id);
                 self.start(host_id);
@@ -257,19 +297,28 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Acts on the reasons that servers report for still waiting for a cluster, although all machines have been started.
+    /// Acts on the reasons that servers report for still waiting for a cluster, although all
+    /// machines have been started.
     fn remedy_waiting(&mut self) -> Result<(), PropertyViolation> {
         let waiting = |host: &SimHost| host.server()?.service.replica().wait_reason().cloned();
         let reasons = Vec::from_iter(self.world.hosts.iter().map(waiting));
-        let has = |predicate: fn(&ClusterWaitReason) -> bool| reasons.iter().flatten().any(predicate);
+        let has =
+            |predicate: fn(&ClusterWaitReason) -> bool| reasons.iter().flatten().any(predicate);
 
-        let lacks_data = has(|reason| matches!(reason, ClusterWaitReason::NoBootstrap | ClusterWaitReason::FormerMember));
+        let lacks_data = has(|reason| {
+            matches!(reason, ClusterWaitReason::NoBootstrap | ClusterWaitReason::FormerMember)
+        });
         if lacks_data && self.has_lost_majority() {
             self.world.invariants.counts.add(Seen::Remedy);
             return self.restore_on(0, None);
         }
 
-        if has(|reason| matches!(reason, ClusterWaitReason::RestoredMinority { .. } | ClusterWaitReason::RestoredAgain(_))) {
+        if has(|reason| {
+            matches!(
+                reason,
+                ClusterWaitReason::RestoredMinority { .. } | ClusterWaitReason::RestoredAgain(_)
+            )
+        }) {
             self.world.invariants.counts.add(Seen::Remedy);
             let absent = self.world.hosts.iter().filter(|host| host.server().is_none());
             Vec::from_iter(absent.map(|host| host.id))
@@ -279,11 +328,14 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Restarts the waiting empty servers whose `--initial-cluster` has an address from before a machine moved. A server reads that list only at its start, and joins only if the list has the addresses of most voters.
+    /// Restarts the waiting empty servers whose `--initial-cluster` has an address from before a
+    /// machine moved. A server reads that list only at its start, and joins only if the list has
+    /// the addresses of most voters.
     fn refresh_initial_clusters(&mut self) {
         for host_id in 0..self.world.hosts.len() {
             let hosts = &self.world.hosts;
-            let waiting = hosts[host_id].server().and_then(|server| server.service.replica().wait_reason());
+            let waiting =
+                hosts[host_id].server().and_then(|server| server.service.replica().wait_reason());
             let has_moved = |addr: String| !hosts.iter().any(|host| host.has_peer_addr(&addr));
             if matches!(waiting, Some(ClusterWaitReason::Unlisted(_)))
                 && hosts[host_id].initial_cluster.iter().flat_map(MemberEntry::addrs).any(has_moved)
@@ -294,8 +346,13 @@ impl SimOperator<'_> {
         }
     }
 
-    /// Wipes all machines, restores `backup` on one voter's machine, and starts all of them. Without `backup`, restores the one that the operator saved before the procedure.
-    fn restore_on(&mut self, host_id: usize, backup: Option<SimBackup>) -> Result<(), PropertyViolation> {
+    /// Wipes all machines, restores `backup` on one voter's machine, and starts all of them.
+    /// Without `backup`, restores the one that the operator saved before the procedure.
+    fn restore_on(
+        &mut self,
+        host_id: usize,
+        backup: Option<SimBackup>,
+    ) -> Result<(), PropertyViolation> {
         let Some(backup) = backup.or(self.backup.clone()) else { return Ok(()) };
         let host_id = if self.world.hosts[host_id].is_non_voter { 0 } else { host_id };
         let restore = self.world.prepare_restore(backup, &[]);
@@ -307,9 +364,11 @@ impl SimOperator<'_> {
     }
 }
 
-/// Returns a machine whose member should have been fenced but still runs: a new cluster was forced from its cluster, and its configuration has the current address of the server that was forced.
+/// Returns a machine whose member should have been fenced but still runs: a new cluster was forced
+/// from its cluster, and its configuration has the current address of the server that was forced.
 fn find_unfenced_member(world: &SimWorld) -> Option<usize> {
-    let replicas = world.hosts.iter().filter_map(|host| Some((host, host.server()?.service.replica())));
+    let replicas =
+        world.hosts.iter().filter_map(|host| Some((host, host.server()?.service.replica())));
     let must_be_fenced = |old: &SimServer| {
         let cluster = old.cluster();
         let members = &old.service.replica().raft().configuration().members;

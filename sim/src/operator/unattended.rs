@@ -1,6 +1,8 @@
-//! Recovery procedures that the simulated operator begins and then leaves alone. Only a process supervisor acts afterwards: it restarts each process that has exited, with unchanged flags.
+//! Recovery procedures that the simulated operator begins and then leaves alone. Only a process
+//! supervisor acts afterwards: it restarts each process that has exited, with unchanged flags.
 //!
-//! Each machine gets one step. The steps come in any order, seconds or minutes apart, and machines reboot between them. In some runs the last steps are never executed.
+//! Each machine gets one step. The steps come in any order, seconds or minutes apart, and machines
+//! reboot between them. In some runs the last steps are never executed.
 //!
 //! | check | property |
 //! |---|---|
@@ -12,7 +14,9 @@
 //! | a copy of a data directory has no link to an original member (`world/copies.rs`) | `CheckedProperty::Membership` |
 //! | after all steps, a cluster serves, and every server without data of another cluster is in it | `CheckedProperty::Completion` |
 //!
-//! The last check exempts an empty server that cannot identify the cluster: two clusters respond to it, or half of the voters have changed their address since it read its `--initial-cluster`. The manual leaves both cases to the operator.
+//! The last check exempts an empty server that cannot identify the cluster: two clusters respond to
+//! it, or half of the voters have changed their address since it read its `--initial-cluster`. The
+//! manual leaves both cases to the operator.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +26,7 @@ use crate::invariants::Seen;
 use crate::plan::OperatorProcedure;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::{SimRestore, SimWorld};
-use mokv::types::{ClusterId, Configuration, NodeId, MemberEntry};
+use mokv::types::{ClusterId, Configuration, MemberEntry, NodeId};
 
 /// The upper limits for the pause between two steps, in µs. Each pause picks one element at random.
 const MAX_GAPS_US: [u64; 8] =
@@ -36,21 +40,27 @@ const START_DECISION_US: u64 = 12_000_000;
 /// The time within which the servers must settle once the faults have ended, in µs.
 const SETTLE_TIMEOUT_US: u64 = 60_000_000;
 
-/// What an unattended procedure does on one machine. Each step stops the machine first, and starts it afterwards.
+/// What an unattended procedure does on one machine. Each step stops the machine first, and starts
+/// it afterwards.
 #[derive(Clone, Debug)]
 enum UnattendedStep {
     /// Restarts the machine with its data unchanged.
     Return,
     Wipe,
     Force,
-    /// Copies the data directory of this other machine, and starts the copy with `force-new-cluster`.
+    /// Copies the data directory of this other machine, and starts the copy with
+    /// `force-new-cluster`.
     ForceCopy(usize),
-    /// Restores a backup: with `etcdutl` if the flag is true, and otherwise with `mokv snapshot restore`.
+    /// Restores a backup: with `etcdutl` if the flag is true, and otherwise with
+    /// `mokv snapshot restore`.
     Restore(SimRestore, bool),
 }
 
 impl SimOperator<'_> {
-    pub(super) fn run_unattended(&mut self, procedure: OperatorProcedure) -> Result<(), PropertyViolation> {
+    pub(super) fn run_unattended(
+        &mut self,
+        procedure: OperatorProcedure,
+    ) -> Result<(), PropertyViolation> {
         self.recover()?;
         self.world.is_replacing_cluster = true;
         self.world.invariants.is_unattended = true;
@@ -66,7 +76,11 @@ impl SimOperator<'_> {
             OperatorProcedure::Migration => return self.migrate(),
             OperatorProcedure::UnattendedForce => self.plan_force()?,
             OperatorProcedure::UnattendedRestore => self.plan_restore(),
-            _ => self.lose_majority().into_iter().map(|host_id| (host_id, UnattendedStep::Wipe)).collect(),
+            _ => self
+                .lose_majority()
+                .into_iter()
+                .map(|host_id| (host_id, UnattendedStep::Wipe))
+                .collect(),
         };
 
         self.prng.shuffle(&mut steps);
@@ -93,7 +107,8 @@ impl SimOperator<'_> {
         self.check_outcome(is_completed)
     }
 
-    /// Stops so many machines that the others cannot elect a leader. Returns all machines, stopped or not.
+    /// Stops so many machines that the others cannot elect a leader. Returns all machines, stopped
+    /// or not.
     fn lose_majority(&mut self) -> Vec<usize> {
         let machines = self.shuffled_hosts();
         let in_play = self.world.invariants.possible_configurations();
@@ -103,7 +118,8 @@ impl SimOperator<'_> {
         machines
     }
 
-    /// Plans the steps that set `force-new-cluster` on one, some or all members. The cluster may be down or still working.
+    /// Plans the steps that set `force-new-cluster` on one, some or all members. The cluster may be
+    /// down or still working.
     fn plan_force(&mut self) -> Result<Vec<(usize, UnattendedStep)>, PropertyViolation> {
         let machines = self.shuffled_hosts();
         let random_count = 1 + self.prng.below(machines.len() as u64) as usize;
@@ -111,15 +127,22 @@ impl SimOperator<'_> {
         let (forced, others) = machines.split_at(count);
 
         for host_id in forced {
-            // Deletes the marker of an earlier forced recovery, because the flag has no effect while that marker exists.
+            // Deletes the marker of an earlier forced recovery, because the flag has no effect
+            // while that marker exists.
             self.stop(*host_id);
             let disk = &mut self.world.hosts[*host_id].disk;
-            disk.paths().iter().filter(|path| path.ends_with("forced")).for_each(|path| disk.delete(path));
+            disk.paths()
+                .iter()
+                .filter(|path| path.ends_with("forced"))
+                .for_each(|path| disk.delete(path));
             self.start(*host_id);
         }
-        self.wait(SETTLE_TIMEOUT_US, |world| world.hosts.iter().all(|host| serving_identity(host).is_some()))?;
+        self.wait(SETTLE_TIMEOUT_US, |world| {
+            world.hosts.iter().all(|host| serving_identity(host).is_some())
+        })?;
 
-        let mut steps = Vec::from_iter(forced.iter().map(|host_id| (*host_id, UnattendedStep::Force)));
+        let mut steps =
+            Vec::from_iter(forced.iter().map(|host_id| (*host_id, UnattendedStep::Force)));
         if self.one_in(3) {
             return Ok(steps);
         }
@@ -127,7 +150,14 @@ impl SimOperator<'_> {
         machines.iter().for_each(|host_id| self.stop(*host_id));
         let returns = self.one_in(2);
         for host_id in others {
-            steps.push((*host_id, if returns && self.one_in(2) { UnattendedStep::Return } else { UnattendedStep::Wipe }));
+            steps.push((
+                *host_id,
+                if returns && self.one_in(2) {
+                    UnattendedStep::Return
+                } else {
+                    UnattendedStep::Wipe
+                },
+            ));
         }
 
         if count == 1 && self.one_in(4) {
@@ -139,7 +169,8 @@ impl SimOperator<'_> {
 
     /// Plans the steps that restore a backup on one, some or all machines, and wipe the others.
     fn plan_restore(&mut self) -> Vec<(usize, UnattendedStep)> {
-        let backup = self.shuffled_hosts().into_iter().find_map(|host_id| self.world.save_backup(host_id));
+        let backup =
+            self.shuffled_hosts().into_iter().find_map(|host_id| self.world.save_backup(host_id));
         let machines = self.lose_majority();
         let is_etcdutl = self.one_in(2);
         let listed = if is_etcdutl { &machines[..] } else { &[] };
@@ -163,7 +194,9 @@ impl SimOperator<'_> {
                 self.copy_data_dir(from, host_id);
                 self.world.hosts[host_id].is_forced = true;
             }
-            UnattendedStep::Restore(restore, true) => self.world.restore_as_etcdutl(host_id, &restore),
+            UnattendedStep::Restore(restore, true) => {
+                self.world.restore_as_etcdutl(host_id, &restore)
+            }
             UnattendedStep::Restore(restore, false) => self.restore_with_mokv(host_id, &restore)?,
         }
         self.start(host_id);
@@ -174,7 +207,9 @@ impl SimOperator<'_> {
     pub(super) fn reboot_some(&mut self) -> Result<(), PropertyViolation> {
         let mut machines = self.shuffled_hosts();
         let reboots_all = self.one_in(3);
-        machines.retain(|host_id| !self.world.kept_down.contains(host_id) && (reboots_all || self.one_in(2)));
+        machines.retain(|host_id| {
+            !self.world.kept_down.contains(host_id) && (reboots_all || self.one_in(2))
+        });
         for host_id in machines {
             self.world.lose_power(host_id);
             self.world.start_in(host_id, self.prng.below(MAX_REBOOT_US));
@@ -182,7 +217,8 @@ impl SimOperator<'_> {
         self.idle()
     }
 
-    /// Runs the simulation for a random gap between two steps. Without faults, reports a violation if a new cluster is created beside a serving one that it could have discovered.
+    /// Runs the simulation for a random gap between two steps. Without faults, reports a violation
+    /// if a new cluster is created beside a serving one that it could have discovered.
     pub(super) fn idle(&mut self) -> Result<(), PropertyViolation> {
         let max_us = MAX_GAPS_US[self.prng.below(MAX_GAPS_US.len() as u64) as usize];
         let end_us = self.world.now_us + self.prng.below(max_us);
@@ -191,12 +227,17 @@ impl SimOperator<'_> {
             self.wait(POLL_US, |_| false)?;
 
             let world = &*self.world;
-            let discoverable_at_us = |host: &SimHost| self.discoverable_at_us.get(&(host.id, host.process_id)).copied();
+            let discoverable_at_us =
+                |host: &SimHost| self.discoverable_at_us.get(&(host.id, host.process_id)).copied();
             let serving = world.hosts.iter().filter(|host| serving_identity(host).is_some());
-            let discoverable_from = |candidate| discoverable_at_us(candidate).unwrap_or(world.deadline_us(DISCOVERY_US));
-            self.discoverable_at_us = serving.map(|host| ((host.id, host.process_id), discoverable_from(host))).collect();
+            let discoverable_from = |candidate| {
+                discoverable_at_us(candidate).unwrap_or(world.deadline_us(DISCOVERY_US))
+            };
+            self.discoverable_at_us =
+                serving.map(|host| ((host.id, host.process_id), discoverable_from(host))).collect();
 
-            let is_discoverable = self.discoverable_at_us.values().any(|at_us| *at_us <= world.now_us);
+            let is_discoverable =
+                self.discoverable_at_us.values().any(|at_us| *at_us <= world.now_us);
             if self.newest_origin != newest && is_discoverable && self.nemesis.is_none() {
                 let detail = "a cluster begins beside one that serves".to_owned();
                 return Err(PropertyViolation { property: CheckedProperty::OneCluster, detail });
@@ -205,7 +246,8 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Waits until the servers have settled, and checks the result of the procedure. `is_completed` is true if all of its steps were executed.
+    /// Waits until the servers have settled, and checks the result of the procedure. `is_completed`
+    /// is true if all of its steps were executed.
     pub(super) fn check_outcome(&mut self, is_completed: bool) -> Result<(), PropertyViolation> {
         self.wait(START_DECISION_US, |_| false)?;
         let end_us = self.world.deadline_us(SETTLE_TIMEOUT_US);
@@ -232,17 +274,25 @@ impl SimOperator<'_> {
         Ok(())
     }
 
-    /// Returns the violation to report if the servers stay in their current state, or `None` if they have settled correctly.
-    fn find_pending_violation(&mut self, is_completed: bool) -> Result<Option<PropertyViolation>, PropertyViolation> {
+    /// Returns the violation to report if the servers stay in their current state, or `None` if
+    /// they have settled correctly.
+    fn find_pending_violation(
+        &mut self,
+        is_completed: bool,
+    ) -> Result<Option<PropertyViolation>, PropertyViolation> {
         let SimWorld { hosts, invariants, now_us, .. } = &mut *self.world;
         let clusters = BTreeMap::from_iter(hosts.iter().filter_map(serving_identity));
         let restored = clusters.values().filter(|id| invariants.is_of_last_restore(**id)).count();
 
         let reports_foreign_members = |host: &SimHost| {
             let now_ms = host.clock.monotonic_ms(*now_us);
-            host.server().is_some_and(|server| server.service.replica().foreign_members(now_ms).count() > 0)
+            host.server()
+                .is_some_and(|server| server.service.replica().foreign_members(now_ms).count() > 0)
         };
-        let is_reported = hosts.iter().filter(|host| serving_identity(host).is_some()).all(reports_foreign_members);
+        let is_reported = hosts
+            .iter()
+            .filter(|host| serving_identity(host).is_some())
+            .all(reports_foreign_members);
 
         if restored > 1 || clusters.len() > 1 && !is_reported {
             let detail = format!("{:?} serve, of one restore or without a report", clusters.keys());
@@ -251,17 +301,22 @@ impl SimOperator<'_> {
             return Ok(None);
         }
 
-        let incomplete = |detail| Some(PropertyViolation { property: CheckedProperty::Completion, detail });
+        let incomplete =
+            |detail| Some(PropertyViolation { property: CheckedProperty::Completion, detail });
         let Some((&cluster, &id)) = clusters.first_key_value() else {
             return Ok(incomplete("no cluster serves".to_owned()));
         };
         self.target_origin = invariants.origin_of(id);
         invariants.activate_cluster(self.target_origin);
 
-        let has_other_cluster = |host: &SimHost| host.log_tip().is_some_and(|tip| tip.cluster != cluster);
-        // If a server of another cluster runs, an empty server gets responses from both and cannot choose, so it need not serve.
-        let is_ambiguous = hosts.iter().any(|host| has_other_cluster(host) && host.server().is_some());
-        let member = hosts.iter().find(|host| serving_identity(host).is_some()).and_then(SimHost::server);
+        let has_other_cluster =
+            |host: &SimHost| host.log_tip().is_some_and(|tip| tip.cluster != cluster);
+        // If a server of another cluster runs, an empty server gets responses from both and cannot
+        // choose, so it need not serve.
+        let is_ambiguous =
+            hosts.iter().any(|host| has_other_cluster(host) && host.server().is_some());
+        let member =
+            hosts.iter().find(|host| serving_identity(host).is_some()).and_then(SimHost::server);
         let configuration = member.expect("it serves").service.replica().raft().configuration();
         let must_serve = |host: &&SimHost| match host.log_tip() {
             Some(tip) => tip.cluster == cluster && host.start_error.is_none(),
@@ -272,7 +327,8 @@ impl SimOperator<'_> {
         Ok(self.find_not_serving(&required)?.and_then(incomplete))
     }
 
-    /// Rehearses a recovery: runs copies of some or all data directories on new machines, beside their originals. Originals and copies restart meanwhile.
+    /// Rehearses a recovery: runs copies of some or all data directories on new machines, beside
+    /// their originals. Originals and copies restart meanwhile.
     fn rehearse(&mut self) -> Result<(), PropertyViolation> {
         let mut originals = self.shuffled_hosts();
         originals.truncate(1 + self.prng.below(originals.len() as u64) as usize);
@@ -295,13 +351,19 @@ impl SimOperator<'_> {
     }
 }
 
-/// Returns whether at least half of the voters no longer have the addresses in the `--initial-cluster` of `host`.
-fn has_outdated_initial_cluster(host: &SimHost, configuration: &Configuration, hosts: &[SimHost]) -> bool {
+/// Returns whether at least half of the voters no longer have the addresses in the
+/// `--initial-cluster` of `host`.
+fn has_outdated_initial_cluster(
+    host: &SimHost,
+    configuration: &Configuration,
+    hosts: &[SimHost],
+) -> bool {
     let is_voter = |entry: &&MemberEntry| {
         configuration.voters.iter().any(|id| configuration.members[id].name == entry.name)
     };
-    let has_moved =
-        |entry: &&MemberEntry| !entry.addrs().any(|addr| hosts.iter().any(|host| host.has_peer_addr(&addr)));
+    let has_moved = |entry: &&MemberEntry| {
+        !entry.addrs().any(|addr| hosts.iter().any(|host| host.has_peer_addr(&addr)))
+    };
     let moved = host.initial_cluster.iter().filter(is_voter).filter(has_moved).count();
     moved > 0 && 2 * moved >= configuration.voters.len()
 }

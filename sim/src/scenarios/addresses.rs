@@ -1,14 +1,16 @@
-//! Scenarios in which members change their addresses, or the peer URLs in their etcd flags are missing or outdated.
+//! Scenarios in which members change their addresses, or the peer URLs in their etcd flags are
+//! missing or outdated.
 
 use super::cluster::TestCluster;
-use super::healing::{corrupt_log, await_healed};
+use super::healing::{await_healed, corrupt_log};
 use super::recovery::{ALL, BACKUP_REVISION};
 use crate::host::PeerUrlSetting;
 use crate::plan::BootstrapMode;
 use mokv::replica::AdviceNote;
 use mokv::replica::lifecycle::startup::StartRemedy;
 
-/// Returns a cluster of three members. From their next start on, they use the given peer URL flags and have no seeds.
+/// Returns a cluster of three members. From their next start on, they use the given peer URL flags
+/// and have no seeds.
 fn with_flags(bootstrap: BootstrapMode, flags: PeerUrlSetting) -> TestCluster {
     let mut cluster = TestCluster::with_key(3, bootstrap, 0);
     cluster.world.is_replacing_cluster = true;
@@ -21,7 +23,8 @@ fn with_flags(bootstrap: BootstrapMode, flags: PeerUrlSetting) -> TestCluster {
     cluster
 }
 
-/// Checks that the members on `machines` serve and are listed at their actual addresses, even after all of them restart.
+/// Checks that the members on `machines` serve and are listed at their actual addresses, even after
+/// all of them restart.
 fn assert_addresses_are_kept(cluster: &mut TestCluster, machines: &[usize]) {
     machines.iter().for_each(|at| assert_eq!(cluster.await_serving_revision(*at), BACKUP_REVISION));
     cluster.run_for(3_000);
@@ -34,12 +37,14 @@ fn assert_addresses_are_kept(cluster: &mut TestCluster, machines: &[usize]) {
         let replica = cluster.replica(at);
         let id = cluster.id(at);
         assert_eq!(replica.raft().configuration().members[&id].peer_addr, host.peer_addr());
-        let entry = replica.member_entries().into_iter().find(|it| it.node == id.0).expect("it is listed");
+        let entry =
+            replica.member_entries().into_iter().find(|it| it.node == id.0).expect("it is listed");
         assert_eq!(entry.peer_urls[0], host.peer_url());
     }
 }
 
-/// Returns how many members the server at `at` lists, and how many of those it lists with a client address.
+/// Returns how many members the server at `at` lists, and how many of those it lists with a client
+/// address.
 fn count_addresses(cluster: &TestCluster, at: usize) -> [usize; 2] {
     let servers = cluster.replica(at).listed_servers();
     [servers.len(), servers.iter().filter(|server| !server.rpc_addr.is_empty()).count()]
@@ -47,7 +52,10 @@ fn count_addresses(cluster: &TestCluster, at: usize) -> [usize; 2] {
 
 #[test]
 fn members_without_flags_keep_their_addresses() {
-    assert_addresses_are_kept(&mut with_flags(BootstrapMode::Majority, PeerUrlSetting::Missing), &ALL);
+    assert_addresses_are_kept(
+        &mut with_flags(BootstrapMode::Majority, PeerUrlSetting::Missing),
+        &ALL,
+    );
 }
 
 #[test]
@@ -83,7 +91,9 @@ fn a_directory_without_flags_dials_no_member_from_another_machine() {
     // Move twice, because only every second move changes the host name.
     (0..2).for_each(|_| cluster.world.hosts[0].change_address());
     cluster.start(0);
-    cluster.run_until("it says why", |it| it.replica(0).advice_note() == Some(AdviceNote::UnconfirmedAddress));
+    cluster.run_until("it says why", |it| {
+        it.replica(0).advice_note() == Some(AdviceNote::UnconfirmedAddress)
+    });
     assert!(cluster.world.peers_of(0).is_empty());
 }
 
@@ -92,7 +102,9 @@ fn a_member_without_a_majority_names_its_outdated_flag() {
     let mut cluster = with_flags(BootstrapMode::One, PeerUrlSetting::Outdated);
     ALL.into_iter().for_each(|at| cluster.stop(at));
     cluster.start(0);
-    cluster.run_until("it says why", |it| it.replica(0).advice_note() == Some(AdviceNote::ForeignAddress));
+    cluster.run_until("it says why", |it| {
+        it.replica(0).advice_note() == Some(AdviceNote::ForeignAddress)
+    });
 }
 
 #[test]
@@ -129,7 +141,9 @@ fn moved_members_list_a_lost_voter_without_its_address_until_it_answers() {
     cluster.run_until("all have addresses", |it| count_addresses(it, 0) == [3, 3]);
 }
 
-/// Stops the first two members, and starts a copy of the second one's directory on a new machine, number 3. `change_address` would not do, because the host name in the member's log would still resolve to it.
+/// Stops the first two members, and starts a copy of the second one's directory on a new machine,
+/// number 3. `change_address` would not do, because the host name in the member's log would still
+/// resolve to it.
 fn moved_beside_dead_member(seeds: &[usize]) -> TestCluster {
     let mut cluster = with_flags(BootstrapMode::Together, PeerUrlSetting::Current);
     [0, 1].into_iter().for_each(|at| cluster.stop(at));

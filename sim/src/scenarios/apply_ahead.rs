@@ -1,12 +1,13 @@
-//! Scenarios in which members apply committed entries before their own disks have stored them. `invariants/apply_ahead.rs` has the checks.
+//! Scenarios in which members apply committed entries before their own disks have stored them.
+//! `invariants/apply_ahead.rs` has the checks.
 
 use super::cluster::TestCluster;
 use super::upgrade::{finalize_without_waiting, upgraded_with};
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::plan::RunPlan;
 use mokv::proto::etcdserverpb::CompactionRequest;
 use mokv::service::Request;
-use mokv::types::{StoreFormat, Index, LogSpace, Revision};
+use mokv::types::{Index, LogSpace, Revision, StoreFormat};
 
 /// The memory for recent log entries. It limits how far a member can apply ahead of its disk.
 const LOG_MEMORY_BYTES: usize = 64 << 10;
@@ -36,12 +37,14 @@ fn in_both_roles(new: impl Fn() -> TestCluster, scenario: impl Fn(&mut TestClust
 }
 
 impl TestCluster {
-    /// Hangs the log writes of a member, and writes key 0 through it, so that it applies entries that it has not stored. Returns the key's revision.
+    /// Hangs the log writes of a member, and writes key 0 through it, so that it applies entries
+    /// that it has not stored. Returns the key's revision.
     fn apply_ahead_of_disk(&mut self, at: usize) -> Revision {
         self.world.hosts[at].log_hung_until_us = u64::MAX;
         self.write(at, 0);
 
-        // Write again: the disk is already working on the first write, so that one may survive a crash.
+        // Write again: the disk is already working on the first write, so that one may survive a
+        // crash.
         let revision = self.write(at, 0);
         assert!(self.world.is_ahead_of_disk(at));
         revision
@@ -60,7 +63,8 @@ impl TestCluster {
         machines.iter().for_each(|at| self.start(*at));
     }
 
-    /// Crashes a member that has applied ahead of its disk, and checks that it restarts with the same identity and has key 0 at `revision`.
+    /// Crashes a member that has applied ahead of its disk, and checks that it restarts with the
+    /// same identity and has key 0 at `revision`.
     fn crash_and_assert_key(&mut self, at: usize, revision: Revision) {
         let id = self.id(at);
         let applied = self.applied(at);

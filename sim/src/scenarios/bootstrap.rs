@@ -1,14 +1,15 @@
-//! Scenarios for bootstrapping a cluster: the Paxos ballots among the initial members, the first requests, and the servers that must not bootstrap.
+//! Scenarios for bootstrapping a cluster: the Paxos ballots among the initial members, the first
+//! requests, and the servers that must not bootstrap.
 
 use super::cluster::TestCluster;
 use crate::history::CallResult;
 use crate::plan::BootstrapMode;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::SimBackup;
-use mokv::replica::{ServerRole, NotReadyReason, ClusterWaitReason};
+use mokv::replica::{ClusterWaitReason, NotReadyReason, ServerRole};
 use mokv::types::{
-    AcceptorState, PaxosBallot, ClusterId, StoreFormat, Index, ClusterMember, NodeId, Revision, SearchingState, ServerDescription,
-    LifecycleState, DiscoveryReply, DiscoveryRequest,
+    AcceptorState, ClusterId, ClusterMember, DiscoveryReply, DiscoveryRequest, Index,
+    LifecycleState, NodeId, PaxosBallot, Revision, SearchingState, ServerDescription, StoreFormat,
 };
 
 #[test]
@@ -17,14 +18,19 @@ fn the_first_write_has_revision_2() {
         [(1, 0, None), (3, 0, None), (3, 1, None), (3, 2, None), (3, 0, Some(2))]
     {
         let mut cluster = TestCluster::with_plan(size, |plan| {
-            plan.bootstrap_mode = if size == 1 { BootstrapMode::One } else { BootstrapMode::Together };
+            plan.bootstrap_mode =
+                if size == 1 { BootstrapMode::One } else { BootstrapMode::Together };
         });
         cluster.run_until("it has entered a cluster", |cluster| {
             cluster.is_running(at) && cluster.replica(at).status().cluster.is_some()
         });
         absent.inspect(|absent| cluster.stop(*absent));
         let write = cluster.set(at, 0);
-        assert_eq!(cluster.await_result(write), CallResult::Written(Revision(2)), "{size} {at} {absent:?}");
+        assert_eq!(
+            cluster.await_result(write),
+            CallResult::Written(Revision(2)),
+            "{size} {at} {absent:?}"
+        );
         assert_eq!(cluster.replica(at).store().format(), StoreFormat::LATEST);
     }
 }
@@ -36,14 +42,17 @@ const BOOTSTRAP_US: u64 = 5_000_000;
 fn leave(cluster: &mut TestCluster, at: usize) {
     cluster.world.invariants.allow_removal(cluster.id(at));
     while !cluster.world.hosts[at].is_retired {
-        cluster.with_replica(at, |replica, now_ms| replica.leave(true, now_ms)).expect("it may leave");
+        cluster
+            .with_replica(at, |replica, now_ms| replica.leave(true, now_ms))
+            .expect("it may leave");
         cluster.run_for(100);
     }
     cluster.world.kept_down.insert(at);
     cluster.world.return_after_removal(at);
 }
 
-/// Partitions machine 0 from the cluster, together with a new empty server that is its only seed. The seed must respond, because an unreachable seed would prevent a bootstrap by itself.
+/// Partitions machine 0 from the cluster, together with a new empty server that is its only seed.
+/// The seed must respond, because an unreachable seed would prevent a bootstrap by itself.
 fn isolate_with_empty_seed(cluster: &mut TestCluster) {
     let seed = cluster.world.add_host().expect("there is room for a machine");
     for (at, other) in [(0, seed), (seed, 0)] {
@@ -55,7 +64,9 @@ fn isolate_with_empty_seed(cluster: &mut TestCluster) {
     }
 }
 
-/// Restarts the first `count` servers several times, and checks that they never have a cluster. One start is not enough, because a contact from the simulator's foreign member can prevent a bootstrap once.
+/// Restarts the first `count` servers several times, and checks that they never have a cluster. One
+/// start is not enough, because a contact from the simulator's foreign member can prevent a
+/// bootstrap once.
 fn restart_first(cluster: &mut TestCluster, count: usize) -> Result<(), PropertyViolation> {
     for _ in 0..3 {
         (0..count).for_each(|at| cluster.stop(at));
@@ -70,7 +81,9 @@ fn restart_first(cluster: &mut TestCluster, count: usize) -> Result<(), Property
     Ok(())
 }
 
-/// Deletes the files which record that the first `count` data directories once belonged to a cluster, and checks that the servers then do bootstrap. This proves that those files are what prevents it.
+/// Deletes the files which record that the first `count` data directories once belonged to a
+/// cluster, and checks that the servers then do bootstrap. This proves that those files are what
+/// prevents it.
 fn assert_bootstraps_without_markers(mut cluster: TestCluster, count: usize) {
     for at in 0..count {
         cluster.stop(at);
@@ -144,7 +157,9 @@ fn a_first_member_that_was_removed_while_down_does_not_bootstrap() {
     cluster.world.invariants.allow_removal(id);
     cluster.stop(0);
     cluster.run_for(10_000);
-    while !cluster.with_replica(1, |replica, now_ms| replica.remove(id, true, now_ms)).expect("it is dead")
+    while !cluster
+        .with_replica(1, |replica, now_ms| replica.remove(id, true, now_ms))
+        .expect("it is dead")
     {
         cluster.run_for(100);
     }
@@ -157,7 +172,8 @@ fn a_first_member_that_was_removed_while_down_does_not_bootstrap() {
 
 #[test]
 fn servers_that_left_do_not_bootstrap_with_each_other_or_with_a_new_one() {
-    let mut cluster = TestCluster::with_plan(3, |plan| plan.bootstrap_mode = BootstrapMode::Together).settle();
+    let mut cluster =
+        TestCluster::with_plan(3, |plan| plan.bootstrap_mode = BootstrapMode::Together).settle();
     let others = [cluster.add(), cluster.add(), cluster.add()];
     let mut cluster = cluster.settle();
     (0..3).for_each(|at| leave(&mut cluster, at));
@@ -168,7 +184,8 @@ fn servers_that_left_do_not_bootstrap_with_each_other_or_with_a_new_one() {
     }
     assert_eq!(restart_first(&mut cluster, 3), Ok(()));
 
-    // The server with the lowest id is the one that would bootstrap, so make that one a new, empty server.
+    // The server with the lowest id is the one that would bootstrap, so make that one a new, empty
+    // server.
     let least = (0..3).min_by_key(|at| cluster.id(*at)).expect("there are three");
     let id = (0..3).filter(|at| *at != least).map(|at| cluster.id(at)).min();
     while cluster.has_file(least, "former-member") || Some(cluster.id(least)) > id {
@@ -195,7 +212,8 @@ fn acceptor(cluster: &TestCluster, at: usize) -> AcceptorState {
     }
 }
 
-/// Runs in short steps until `test` is true for one of the first `count` servers, and returns that server.
+/// Runs in short steps until `test` is true for one of the first `count` servers, and returns that
+/// server.
 fn first_that(
     cluster: &mut TestCluster,
     count: usize,
@@ -237,7 +255,8 @@ fn the_death_of_a_candidate_at_any_step_blocks_no_other_initial_member() {
             cluster.stop(candidate);
             let mut others = Vec::from_iter((0..3).filter(|at| *at != candidate));
             if bootstrap == BootstrapMode::Together && step < 2 {
-                // No other server has accepted the candidate's first entry. A new proposal needs three servers and a response from every seed, so replace the candidate.
+                // No other server has accepted the candidate's first entry. A new proposal needs
+                // three servers and a response from every seed, so replace the candidate.
                 cluster.world.hosts[candidate].is_retired = true;
                 others.push(cluster.add());
             }
@@ -254,15 +273,19 @@ fn the_death_of_a_candidate_at_any_step_blocks_no_other_initial_member() {
 fn a_chosen_entry_survives_the_restart_of_the_initial_members() {
     let mut cluster = initial_members(3, BootstrapMode::Majority);
     cluster.stop(2);
-    let is_entering =
-        |it: &TestCluster, at| it.is_running(at) && it.replica(at).storage().identity().cluster.is_some();
+    let is_entering = |it: &TestCluster, at| {
+        it.is_running(at) && it.replica(at).storage().identity().cluster.is_some()
+    };
     let first = first_that(&mut cluster, 2, is_entering);
     cluster.cut_off(first, true);
     cluster.restart(1 - first);
     cluster.start(2);
     cluster.run_for(2 * BOOTSTRAP_US / 1_000);
     let name = cluster.world.hosts[first].name();
-    assert_eq!(cluster.replica(2).wait_reason(), Some(&ClusterWaitReason::AbsentInitialMembers(vec![name])));
+    assert_eq!(
+        cluster.replica(2).wait_reason(),
+        Some(&ClusterWaitReason::AbsentInitialMembers(vec![name]))
+    );
     cluster.cut_off(first, false);
     cluster.settle();
 }
@@ -272,7 +295,10 @@ fn a_minority_of_the_initial_members_does_not_bootstrap() {
     let mut cluster = initial_members(3, BootstrapMode::Majority);
     cluster.cut_off(0, true);
     until_serving(&mut cluster, &[1, 2]);
-    assert_eq!(cluster.replica(0).wait_reason(), Some(&ClusterWaitReason::TooFew { found: 1, needed: 2 }));
+    assert_eq!(
+        cluster.replica(0).wait_reason(),
+        Some(&ClusterWaitReason::TooFew { found: 1, needed: 2 })
+    );
     cluster.cut_off(0, false);
     cluster.settle();
 }
@@ -303,12 +329,14 @@ fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
         let acceptor = Some(AcceptorState { promised, ..AcceptorState::default() });
         let peer_addr = name.clone();
         let rpc_addr = name.clone();
-        let state = LifecycleState::Searching(SearchingState { acceptor, ..SearchingState::default() });
+        let state =
+            LifecycleState::Searching(SearchingState { acceptor, ..SearchingState::default() });
         let requester =
-            ServerDescription::new(NodeId(9), ClusterMember { name, peer_addr, rpc_addr }).in_state(state);
+            ServerDescription::new(NodeId(9), ClusterMember { name, peer_addr, rpc_addr })
+                .in_state(state);
         let request = DiscoveryRequest::from(requester).into_bytes();
-        let answer =
-            cluster.with_replica(0, |it, now_ms| it.push_pull_request(String::new(), &request, now_ms));
+        let answer = cluster
+            .with_replica(0, |it, now_ms| it.push_pull_request(String::new(), &request, now_ms));
         cluster.run_for(100);
         Some(DiscoveryReply::from_bytes(&answer?)?.from.acceptor()?.promised.round)
     };
@@ -318,7 +346,8 @@ fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
     assert_eq!([4, 4, 6, 6].map(|round| ask(&mut cluster, round)), [5, 5, 5, 6].map(Some));
 }
 
-/// Starts a cluster of three, overwrites a key, stops the cluster, takes a backup, and wipes all of its machines.
+/// Starts a cluster of three, overwrites a key, stops the cluster, takes a backup, and wipes all of
+/// its machines.
 fn lost_cluster() -> (TestCluster, SimBackup) {
     let mut cluster = initial_members(3, BootstrapMode::Together).settle();
     let leader = cluster.leader();

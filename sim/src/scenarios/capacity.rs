@@ -1,9 +1,10 @@
-//! Scenarios in which memory or disk space runs low, including how much history the store keeps under that pressure.
+//! Scenarios in which memory or disk space runs low, including how much history the store keeps
+//! under that pressure.
 
 use std::assert_matches;
 
 use super::cluster::TestCluster;
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use mokv::proto::etcdserverpb as pb;
 use mokv::proto::etcdserverpb::request_op::Request as Operation;
 use mokv::replica::CapacityAlarms;
@@ -59,8 +60,12 @@ fn full_memory_raises_an_alarm_until_keys_are_deleted() {
     let bytes = cluster.replica(0).store().payload_bytes();
     assert!((MEMORY_BYTES / 4 * 3..MEMORY_BYTES / 10 * 9).contains(&bytes), "{bytes} bytes");
     for key in 0..keys {
-        let delete = cluster.invoke(usize::from(key % 3), ClientCall::Delete { key: WorkloadKey(key) });
-        assert_matches!(cluster.await_result(delete), CallResult::Written(_) | CallResult::Read(None));
+        let delete =
+            cluster.invoke(usize::from(key % 3), ClientCall::Delete { key: WorkloadKey(key) });
+        assert_matches!(
+            cluster.await_result(delete),
+            CallResult::Written(_) | CallResult::Read(None)
+        );
     }
     cluster.run_until("the alarm clears", |cluster| all_have(cluster, CapacityAlarms::default()));
     assert!(try_write(&mut cluster, 0));
@@ -121,13 +126,15 @@ fn a_follower_without_memory_accepts_few_puts_until_its_snapshot_is_written() {
     let mut cluster = limited(MEMORY_BYTES);
     let leader = cluster.leader();
     let short = cluster.followers()[0];
-    // Delay only the follower's snapshots. Its log stays fast, so only the lack of memory can hold entries back.
+    // Delay only the follower's snapshots. Its log stays fast, so only the lack of memory can hold
+    // entries back.
     cluster.world.hosts[short].disk.set_snapshot_delay(2_000_000);
     fill(&mut cluster, |cluster| cluster.has_file(short, ".local"));
     let resident = mokv::replica::ReplicaInput::ResidentMemory(2 * MEMORY_BYTES);
     cluster.with_replica(short, |replica, _| replica.input(resident, 0));
 
-    // The follower still accepts a quarter of a segment, which is meant for the puts that were already in flight.
+    // The follower still accepts a quarter of a segment, which is meant for the puts that were
+    // already in flight.
     let last = |cluster: &TestCluster| cluster.replica(short).status().last_index.0;
     let before = last(&cluster);
     (0..40).for_each(|_| _ = cluster.write(leader, 0));
@@ -174,8 +181,9 @@ fn a_backup_of_any_member_outlasts_overwrites_of_a_few_keys() {
             |cluster: &mut TestCluster| (0..300).for_each(|key| _ = cluster.write(at, key % 5));
         overwrite(&mut cluster);
         cluster.run_for(REPORT_MS);
-        let view = cluster
-            .with_replica(at, |replica, _| replica.tamper_with_store().open_snapshot(ReaderKind::Backup));
+        let view = cluster.with_replica(at, |replica, _| {
+            replica.tamper_with_store().open_snapshot(ReaderKind::Backup)
+        });
         overwrite(&mut cluster);
         let store = cluster.replica(at).store();
         assert!(store.is_open(&view) && store.pinned_bytes() > MEMORY_BYTES / 8);
@@ -199,7 +207,8 @@ fn the_history_fits_the_smallest_voter() {
     }
 }
 
-/// Returns a cluster that has more than [`MEMORY_BYTES`] of history, and takes a snapshot after every `log_bytes` of log.
+/// Returns a cluster that has more than [`MEMORY_BYTES`] of history, and takes a snapshot after
+/// every `log_bytes` of log.
 fn with_long_history(size: usize, log_bytes: usize) -> TestCluster {
     let mut cluster = TestCluster::with_plan(size, |plan| {
         plan.history_ms = 100 * HISTORY_MS;
@@ -212,7 +221,8 @@ fn with_long_history(size: usize, log_bytes: usize) -> TestCluster {
     cluster
 }
 
-/// Restarts a member with the memory limit `limit`. Returns the peak size of its store, sampled until it serves again.
+/// Restarts a member with the memory limit `limit`. Returns the peak size of its store, sampled
+/// until it serves again.
 fn peak_of_restart(cluster: &mut TestCluster, at: usize, limit: Option<usize>) -> usize {
     cluster.world.hosts[at].max_memory_bytes = limit;
     cluster.restart(at);
@@ -267,7 +277,10 @@ fn one_full_disk_costs_the_others_no_history() {
     fill(&mut cluster, |cluster| cluster.replica(full).alarms().disk);
     cluster.run_for(REPORT_MS);
     let leader = cluster.replica(cluster.leader());
-    assert_eq!((leader.store().compacted(), leader.alarms()), (Revision(0), CapacityAlarms::default()));
+    assert_eq!(
+        (leader.store().compacted(), leader.alarms()),
+        (Revision(0), CapacityAlarms::default())
+    );
 }
 
 #[test]
@@ -284,7 +297,8 @@ fn a_member_whose_log_is_full_answers_deletes() {
         let delete = cluster.invoke(full, ClientCall::Delete { key: WorkloadKey(0) });
         assert_eq!(cluster.await_result(delete), expected);
     }
-    // Send random transactions. The model checks the responses to those without puts, which the full log does not block.
+    // Send random transactions. The model checks the responses to those without puts, which the
+    // full log does not block.
     let answers = [(); 40].map(|()| {
         let txn = cluster.invoke(full, ClientCall::Txn);
         cluster.await_result(txn)

@@ -1,4 +1,5 @@
-//! Scenarios in which a follower catches up by a snapshot while a disk is nearly full, or while the transfer is interrupted.
+//! Scenarios in which a follower catches up by a snapshot while a disk is nearly full, or while the
+//! transfer is interrupted.
 
 use super::cluster::TestCluster;
 use crate::rpc::SimCall;
@@ -7,7 +8,8 @@ use mokv::replica::CatchUpStage;
 use mokv::service::Request;
 use mokv::types::LogSpace;
 
-/// The size of a log segment, and the minimum log size between two snapshots. Sizes are scaled down: 1 KiB here stands for 512 KiB in production.
+/// The size of a log segment, and the minimum log size between two snapshots. Sizes are scaled
+/// down: 1 KiB here stands for 512 KiB in production.
 const SEGMENT_BYTES: u64 = 64 << 10;
 /// The size of a value. Eight of them fill a segment.
 const VALUE_BYTES: u64 = 7_500;
@@ -24,9 +26,11 @@ const CHUNK_BYTES: u64 = 4 << 10;
 const WINDOW_BYTES: u64 = 32 * CHUNK_BYTES;
 const ROUND_TRIP_MS: u64 = 100;
 const PAUSE_MS: u64 = 2_000;
-/// The longest time that a put may wait, in µs. It is shorter than the backoff after a snapshot has failed on a full disk.
+/// The longest time that a put may wait, in µs. It is shorter than the backoff after a snapshot has
+/// failed on a full disk.
 const MAX_WAIT_US: u64 = 400_000;
-/// The duration of each slow write to a snapshot file, in µs. Clients overwrite much of the data in that time.
+/// The duration of each slow write to a snapshot file, in µs. Clients overwrite much of the data in
+/// that time.
 const SLOW_WRITE_US: u64 = 50_000;
 
 /// Starts a cluster that keeps no history.
@@ -51,11 +55,18 @@ impl TestCluster {
         self.run_for(1_000);
     }
 
-    /// Sends `count` puts through the server at `at`, round-robin over `keys` keys. Calls `between` after every few puts.
+    /// Sends `count` puts through the server at `at`, round-robin over `keys` keys. Calls `between`
+    /// after every few puts.
     ///
     /// # Panics
     /// When a put fails.
-    fn load(&mut self, at: usize, count: u64, keys: u64, mut between: impl FnMut(&mut TestCluster)) {
+    fn load(
+        &mut self,
+        at: usize,
+        count: u64,
+        keys: u64,
+        mut between: impl FnMut(&mut TestCluster),
+    ) {
         for first in (0..count).step_by(WRITERS as usize) {
             let open = |number: u64| {
                 let key = format!("large/{}", number % keys);
@@ -75,7 +86,8 @@ impl TestCluster {
         self.replica(at).raft().received_bytes()
     }
 
-    /// Writes `keys` keys while a follower is down, and then starts that follower. Returns its machine once it is receiving a snapshot.
+    /// Writes `keys` keys while a follower is down, and then starts that follower. Returns its
+    /// machine once it is receiving a snapshot.
     fn begin_transfer(&mut self, keys: u64, round_trip_ms: u64) -> usize {
         let leader = self.leader();
         let follower = self.followers()[0];
@@ -89,7 +101,8 @@ impl TestCluster {
         follower
     }
 
-    /// Overwrites `keys` keys many times. Checks that the disk at `at` never becomes full, and that no put waits for long.
+    /// Overwrites `keys` keys many times. Checks that the disk at `at` never becomes full, and that
+    /// no put waits for long.
     fn overwrite_beside(&mut self, at: usize, keys: u64) {
         let mut written_us = self.world.now_us;
         self.load(self.leader(), 5 * KEYS, keys, |cluster| {
@@ -101,7 +114,8 @@ impl TestCluster {
         });
     }
 
-    /// Runs until the snapshot transfer to `follower` sends nearly a full window in each of several round trips.
+    /// Runs until the snapshot transfer to `follower` sends nearly a full window in each of several
+    /// round trips.
     fn await_full_rate(&mut self, follower: usize, round_trip_ms: u64, after: &str) {
         const MEASURED_TRIPS: usize = 4;
         const MAX_TRIPS: usize = 30;
@@ -120,7 +134,8 @@ impl TestCluster {
     }
 }
 
-/// Overwrites keys while the leader, whose disk has `capacity_bytes`, sends a snapshot to a follower whose disk hangs. The store grows from `first_keys` to `keys` keys.
+/// Overwrites keys while the leader, whose disk has `capacity_bytes`, sends a snapshot to a
+/// follower whose disk hangs. The store grows from `first_keys` to `keys` keys.
 fn outlast_stuck_follower(capacity_bytes: u64, first_keys: u64, keys: u64) {
     let mut cluster = settled(3);
     let leader = cluster.leader();
@@ -281,7 +296,8 @@ fn a_disk_that_is_too_small_for_two_snapshots_accepts_puts_until_it_is_full() {
     cluster.load(0, keys, keys, |_| {});
 }
 
-/// Interrupts a snapshot transfer that runs at its full rate, and checks that it regains that rate. `interrupt` receives the leader and the follower, and returns the new round-trip time in ms.
+/// Interrupts a snapshot transfer that runs at its full rate, and checks that it regains that rate.
+/// `interrupt` receives the leader and the follower, and returns the new round-trip time in ms.
 fn regain_rate(after: &str, interrupt: impl FnOnce(&mut TestCluster, usize, usize) -> u64) {
     let mut cluster = settled(3);
     let leader = cluster.leader();

@@ -1,8 +1,9 @@
-//! The test harness of the scenarios: a simulated cluster without random faults or workload, which a test controls step by step.
+//! The test harness of the scenarios: a simulated cluster without random faults or workload, which
+//! a test controls step by step.
 
 use bytes::Bytes;
 
-use crate::history::{ClientCall, WorkloadKey, OperationId, CallResult, WorkloadValue};
+use crate::history::{CallResult, ClientCall, OperationId, WorkloadKey, WorkloadValue};
 use crate::host::ProcessState;
 use crate::plan::{BootstrapMode, RunPlan};
 use crate::server::ProcessInput;
@@ -31,7 +32,8 @@ fn trace() -> RunTrace {
     }
 }
 
-/// A simulated cluster whose machines are numbered from 0. Its clients send only the requests that the test makes.
+/// A simulated cluster whose machines are numbered from 0. Its clients send only the requests that
+/// the test makes.
 pub(super) struct TestCluster {
     pub(super) world: SimWorld,
 }
@@ -93,7 +95,8 @@ impl TestCluster {
         self.world.hosts[at].server().expect("the server runs").service.replica()
     }
 
-    /// Calls `input` with the replica on machine `at` and its current time in ms, and returns the result.
+    /// Calls `input` with the replica on machine `at` and its current time in ms, and returns the
+    /// result.
     pub(super) fn with_replica<T>(
         &mut self,
         at: usize,
@@ -129,8 +132,9 @@ impl TestCluster {
 
     /// Returns the followers.
     pub(super) fn followers(&self) -> Vec<usize> {
-        let follows =
-            |at: &usize| self.is_running(*at) && self.replica(*at).status().role == ServerRole::Follower;
+        let follows = |at: &usize| {
+            self.is_running(*at) && self.replica(*at).status().role == ServerRole::Follower
+        };
         (0..self.world.hosts.len()).filter(follows).collect()
     }
 
@@ -202,15 +206,20 @@ impl TestCluster {
     /// Asks the leader `from` to transfer its leadership, and waits until `to` is the leader.
     pub(super) fn transfer(&mut self, from: usize, to: usize) {
         let id = Some(self.id(to));
-        self.with_replica(from, |replica, now_ms| replica.request_transfer(id, now_ms)).expect("it leads");
+        self.with_replica(from, |replica, now_ms| replica.request_transfer(id, now_ms))
+            .expect("it leads");
         self.run_until("the successor leads", |cluster| cluster.world.leader() == Some(to));
     }
 
-    /// Sends the server on machine `to` a message, forged to come from `from`, which says that it was removed.
+    /// Sends the server on machine `to` a message, forged to come from `from`, which says that it
+    /// was removed.
     pub(super) fn notify_removed(&mut self, from: NodeId, to: usize) {
         let mut body = bytes::BytesMut::new();
         PeerMessage::Removed.encode(&mut body);
-        self.world.send_input(to, ProcessInput::Replica(mokv::replica::ReplicaInput::Message(from, body.freeze())));
+        self.world.send_input(
+            to,
+            ProcessInput::Replica(mokv::replica::ReplicaInput::Message(from, body.freeze())),
+        );
     }
 
     /// Sends a write to a server, and returns its operation.
@@ -239,7 +248,9 @@ impl TestCluster {
     /// When the write fails.
     pub(super) fn write(&mut self, at: usize, key: u16) -> Revision {
         let request = self.set(at, key);
-        let CallResult::Written(revision) = self.await_result(request) else { panic!("it is not written") };
+        let CallResult::Written(revision) = self.await_result(request) else {
+            panic!("it is not written")
+        };
         revision
     }
 

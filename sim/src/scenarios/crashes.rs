@@ -1,8 +1,9 @@
-//! Scenarios that are repeated with a crash at every file operation, one at a time. They cover both locations of a member's files: the data directory itself, and etcd's `member` subdirectory.
+//! Scenarios that are repeated with a crash at every file operation, one at a time. They cover both
+//! locations of a member's files: the data directory itself, and etcd's `member` subdirectory.
 
 use super::cluster::TestCluster;
 use super::recovery::BACKUP_REVISION;
-use crate::disk::{StartupCrash, DiskCorruptionKind};
+use crate::disk::{DiskCorruptionKind, StartupCrash};
 use crate::invariants::Seen;
 use crate::plan::BootstrapMode;
 
@@ -11,11 +12,18 @@ fn with_each_crash(size: usize, scenario: impl Fn(&mut TestCluster)) {
     with_each_crash_of(BootstrapMode::Majority, size, &scenario);
 }
 
-/// Runs `scenario` on a new cluster for each crash point on machine 0, until the crash point lies beyond the last file operation. Each operation is tested twice: with a kill after it, and with a power loss during it.
+/// Runs `scenario` on a new cluster for each crash point on machine 0, until the crash point lies
+/// beyond the last file operation. Each operation is tested twice: with a kill after it, and with a
+/// power loss during it.
 #[expect(clippy::print_stdout, reason = "a failed test shows which crash it had")]
 fn with_each_crash_of(bootstrap: BootstrapMode, size: usize, scenario: impl Fn(&mut TestCluster)) {
-    let crashes = (0..)
-        .flat_map(|ops| [false, true].map(|is_torn| StartupCrash { ops_before_crash: ops, is_torn, loses_power: is_torn }));
+    let crashes = (0..).flat_map(|ops| {
+        [false, true].map(|is_torn| StartupCrash {
+            ops_before_crash: ops,
+            is_torn,
+            loses_power: is_torn,
+        })
+    });
     let strikes = |crash: &StartupCrash| {
         println!("{bootstrap:?}: {crash:?}");
         let mut cluster = TestCluster::with_key(size, bootstrap, 2 * crash.ops_before_crash);
@@ -59,7 +67,8 @@ fn a_restore_is_repeated_or_complete() {
         let backup = cluster.back_up_and_overwrite();
         let restore = cluster.world.prepare_restore(backup, &[]);
         cluster.world.wipe(0);
-        // Retry the restore after the crash. The retry may be rejected, if the first attempt had already written all files.
+        // Retry the restore after the crash. The retry may be rejected, if the first attempt had
+        // already written all files.
         _ = cluster.world.restore(0, &restore) || cluster.world.restore(0, &restore);
         cluster.spawn(0);
         assert_eq!(cluster.await_serving_revision(0), BACKUP_REVISION);

@@ -1,8 +1,13 @@
-//! Scenarios that check write latency under load, over a wide range of disks and links, with the production flow control limits.
+//! Scenarios that check write latency under load, over a wide range of disks and links, with the
+//! production flow control limits.
 //!
-//! A seed draws the [`Environment`] of three members. Clients then send a third of the load that the fastest majority can sustain. Each put must succeed within [`FACTOR`] times its *physical limit*: the time that the round trips, two flushes and the bytes queued ahead of it would take if the servers added no delay.
+//! A seed draws the [`Environment`] of three members. Clients then send a third of the load that
+//! the fastest majority can sustain. Each put must succeed within [`FACTOR`] times its *physical
+//! limit*: the time that the round trips, two flushes and the bytes queued ahead of it would take
+//! if the servers added no delay.
 //!
-//! `FLOW_SEEDS=100..200` runs other seeds, and `--nocapture` shows how close each comes to the bound.
+//! `FLOW_SEEDS=100..200` runs other seeds, and `--nocapture` shows how close each comes to the
+//! bound.
 
 use std::ops::Range;
 
@@ -16,9 +21,12 @@ use mokv::proto::etcdserverpb::PutRequest;
 use mokv::service::{Error, Request};
 use mokv::storage::SEGMENT_BYTES;
 
-/// A put must complete within this multiple of its physical limit. The same time is sent as the put's deadline.
+/// A put must complete within this multiple of its physical limit. The same time is sent as the
+/// put's deadline.
 const FACTOR: u64 = 3;
-/// The lower bound for the physical limit of a put, in ms. The formula assumes that a burst is forwarded value by value, but members forward it in batches. So a put just behind a burst still has to wait for the burst's last batches.
+/// The lower bound for the physical limit of a put, in ms. The formula assumes that a burst is
+/// forwarded value by value, but members forward it in batches. So a put just behind a burst still
+/// has to wait for the burst's last batches.
 const MIN_LIMIT_MS: u64 = 50;
 /// The number of seeds.
 const SEEDS: u64 = 200;
@@ -69,7 +77,10 @@ impl Environment {
             flush_ms: pick(&[1, 4, 20, 100, 200, 300, 500], prng),
             round_trip_ms: pick(&[1, 10, 30, 70, 150, 200], prng),
             bytes_per_ms: pick(&[2_000, 3_000, 6_000, 12_000, 12_000], prng),
-            third: pick(&[ThirdMember::Equal, ThirdMember::Far, ThirdMember::Thin, ThirdMember::Slow], prng),
+            third: pick(
+                &[ThirdMember::Equal, ThirdMember::Far, ThirdMember::Thin, ThirdMember::Slow],
+                prng,
+            ),
             value_bytes: pick(&[200, 4_000, 16_000, 100_000, 500_000, 1_000_000], prng),
             target: pick(&[CallTarget::Leader, CallTarget::Follower, CallTarget::Both], prng),
             is_bursty: prng.below(2) == 0,
@@ -109,7 +120,8 @@ impl Environment {
         arrivals_ms
     }
 
-    /// Returns the physical limit of a put: its lowest possible latency if it crosses `hops` links on which `backlog_bytes` are queued, including its own value.
+    /// Returns the physical limit of a put: its lowest possible latency if it crosses `hops` links
+    /// on which `backlog_bytes` are queued, including its own value.
     fn limit_ms(&self, hops: u64, backlog_bytes: u64) -> u64 {
         // Store and forward: a member passes a value on only after it has received all of it.
         let transfer_ms = (backlog_bytes + (hops - 1) * self.value_bytes) / self.bytes_per_ms;
@@ -137,7 +149,13 @@ struct Results {
     worst_factor: f64,
 }
 
-fn put(cluster: &mut TestCluster, at: usize, client: u8, value_bytes: u64, limit_ms: u64) -> SimRequestId {
+fn put(
+    cluster: &mut TestCluster,
+    at: usize,
+    client: u8,
+    value_bytes: u64,
+    limit_ms: u64,
+) -> SimRequestId {
     let value = vec![client; value_bytes as usize].into();
     let request = PutRequest { key: format!("flow/{client}").into(), value, ..Default::default() };
     let mut rpc = SimCall::new(client, Request::Put(request));
@@ -145,7 +163,8 @@ fn put(cluster: &mut TestCluster, at: usize, client: u8, value_bytes: u64, limit
     cluster.world.open(at, rpc)
 }
 
-/// Starts a cluster in this environment. Also returns its leader, and the follower that clients call.
+/// Starts a cluster in this environment. Also returns its leader, and the follower that clients
+/// call.
 fn prepare(seed: u64, environment: &Environment) -> (TestCluster, [usize; 2]) {
     let mut cluster = TestCluster::with_plan(3, |plan| {
         plan.seed = seed;
@@ -159,7 +178,8 @@ fn prepare(seed: u64, environment: &Environment) -> (TestCluster, [usize; 2]) {
     .settle();
     let [leader, follower, third] = [0, 1, 2].map(|step| (cluster.leader() + step) % 3);
 
-    // Warm up: the members measure their round trips by gossip and see a few small writes, but cannot measure the bandwidth yet.
+    // Warm up: the members measure their round trips by gossip and see a few small writes, but
+    // cannot measure the bandwidth yet.
     environment.arrange(&mut cluster, [leader, follower, third]);
     cluster.run_for(5_000);
     for at in [leader, follower] {
@@ -169,7 +189,8 @@ fn prepare(seed: u64, environment: &Environment) -> (TestCluster, [usize; 2]) {
     (cluster, [leader, follower])
 }
 
-/// Sends the load of a seed, alongside a second client with occasional small puts, and runs until all puts have ended.
+/// Sends the load of a seed, alongside a second client with occasional small puts, and runs until
+/// all puts have ended.
 fn run_load(seed: u64, environment: &Environment, prng: &mut Prng) -> Results {
     let (mut cluster, [leader, follower]) = prepare(seed, environment);
     let mut arrivals_ms = environment.arrivals_ms(prng).into_iter().peekable();
@@ -178,7 +199,8 @@ fn run_load(seed: u64, environment: &Environment, prng: &mut Prng) -> Results {
     let mut backlog_bytes: u64 = 0;
 
     for now_ms in 0.. {
-        // Puts that arrive in the same millisecond may be served in any order, so all of them count towards each one's backlog.
+        // Puts that arrive in the same millisecond may be served in any order, so all of them count
+        // towards each one's backlog.
         let due = std::iter::from_fn(|| arrivals_ms.next_if_eq(&now_ms)).count();
         backlog_bytes = backlog_bytes.saturating_sub(environment.bytes_per_ms);
         backlog_bytes += due as u64 * environment.value_bytes;

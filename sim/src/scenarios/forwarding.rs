@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use super::cluster::TestCluster;
 use super::snapshots::with_short_logs;
-use crate::history::{OperationId, CallResult};
+use crate::history::{CallResult, OperationId};
 
 #[test]
 fn a_write_that_is_lost_on_its_way_to_the_leader_is_sent_again() {
@@ -35,7 +35,10 @@ fn a_follower_does_not_fill_the_log_of_slow_disks_with_empty_batches() {
     assert_eq!(last(&cluster) - before, 4, "the write, and three empty batches");
 }
 
-/// Lets the other servers compact the entry of a committed `write` into a snapshot, and then reconnects the server at `at`, which is waiting for that entry. The server must report an unknown outcome. If it treated the write as lost and retried it, the write would be applied twice.
+/// Lets the other servers compact the entry of a committed `write` into a snapshot, and then
+/// reconnects the server at `at`, which is waiting for that entry. The server must report an
+/// unknown outcome. If it treated the write as lost and retried it, the write would be applied
+/// twice.
 fn outcome_is_unknown_after_snapshot(mut cluster: TestCluster, at: usize, write: OperationId) {
     let leader = cluster.leader();
     assert!(cluster.read(leader, 0).is_some(), "the write is committed");

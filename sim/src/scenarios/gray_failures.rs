@@ -1,15 +1,16 @@
-//! Gray failure scenarios: members that still respond to heartbeats but cannot serve. They must report that, and reject clients so that these try another member.
+//! Gray failure scenarios: members that still respond to heartbeats but cannot serve. They must
+//! report that, and reject clients so that these try another member.
 
 use std::assert_matches;
 
 use super::cluster::TestCluster;
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::rpc::{CallEvent, SimCall};
 use crate::speeds::MachineSpeeds;
 use crate::workload::SimRequestId;
 use mokv::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, WatchRequest};
 use mokv::replica::{CapacityAlarms, NotReadyReason};
-use mokv::service::{Error, Request, ClientIdentity, UserAgent};
+use mokv::service::{ClientIdentity, Error, Request, UserAgent};
 use mokv::types::HUNG_DISK_MS;
 
 /// The size of a value that does not fit into one network packet.
@@ -33,9 +34,16 @@ fn error_of(cluster: &mut TestCluster, at: usize, request: Request) -> Option<Er
     cluster.world.call(at, request).expect("the call ends").err()
 }
 
-/// Checks that the member at `at` ends the open `stream`, and rejects new calls immediately, for the given `reason`.
-fn assert_rejects_clients(cluster: &mut TestCluster, at: usize, stream: SimRequestId, reason: NotReadyReason) {
-    cluster.run_until("it sends clients away", |it| it.replica(at).call_rejection() == Some(reason));
+/// Checks that the member at `at` ends the open `stream`, and rejects new calls immediately, for
+/// the given `reason`.
+fn assert_rejects_clients(
+    cluster: &mut TestCluster,
+    at: usize,
+    stream: SimRequestId,
+    reason: NotReadyReason,
+) {
+    cluster
+        .run_until("it sends clients away", |it| it.replica(at).call_rejection() == Some(reason));
     assert!(!cluster.world.hosts[at].server().expect("it runs").service.is_ready());
     cluster.run_for(250);
     let error = Error::from(reason);
@@ -64,7 +72,9 @@ fn a_member_names_a_lost_majority_but_not_during_an_election() {
     let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let followers = cluster.followers();
-    let is_lost = |it: &TestCluster, at: usize| it.replica(at).not_ready_reason() == Some(NotReadyReason::NoMajority);
+    let is_lost = |it: &TestCluster, at: usize| {
+        it.replica(at).not_ready_reason() == Some(NotReadyReason::NoMajority)
+    };
     cluster.stop(leader);
     for _ in 0..300 {
         cluster.run_for(10);
@@ -115,7 +125,8 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
         let reason = NotReadyReason::NoMajority;
         cluster.run_until("it gives up", |it| it.replica(at).call_rejection() == Some(reason));
 
-        // Skip the first 30 s of the outage, in which some rejections are delayed. The next test covers those.
+        // Skip the first 30 s of the outage, in which some rejections are delayed. The next test
+        // covers those.
         cluster.run_for(25_000);
         let began_us = cluster.world.now_us;
         for request in [put(1), range(false), Request::Watch(WatchRequest::default())] {
@@ -126,8 +137,10 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
                 ("curl/8.5.0", false, Error::NoLeader),
             ] {
                 let mut rpc = SimCall::new(0, request.clone());
-                rpc.head.identity =
-                    Some(ClientIdentity { agent: UserAgent::new(agent), ..ClientIdentity::default() }.into());
+                rpc.head.identity = Some(
+                    ClientIdentity { agent: UserAgent::new(agent), ..ClientIdentity::default() }
+                        .into(),
+                );
                 rpc.head.requires_leader = requires_leader;
                 let call = cluster.world.open(at, rpc);
                 assert_eq!(cluster.await_call(call), Err(error));
@@ -145,7 +158,9 @@ fn early_in_an_outage_only_rejections_that_the_go_client_retries_are_delayed() {
     let mut cluster = TestCluster::settled(3);
     let at = cluster.followers()[0];
     cluster.cut_off(at, true);
-    cluster.run_until("it gives up", |it| it.replica(at).call_rejection() == Some(NotReadyReason::NoMajority));
+    cluster.run_until("it gives up", |it| {
+        it.replica(at).call_rejection() == Some(NotReadyReason::NoMajority)
+    });
 
     let stream = Request::Watch(WatchRequest::default());
     for (request, agent, requires_leader, timeout_ms, delay_ms) in [
@@ -158,7 +173,9 @@ fn early_in_an_outage_only_rejections_that_the_go_client_retries_are_delayed() {
         (range(false), "curl/8.5.0", false, None, 0),
     ] {
         let mut rpc = SimCall::new(0, request);
-        rpc.head.identity = Some(ClientIdentity { agent: UserAgent::new(agent), ..ClientIdentity::default() }.into());
+        rpc.head.identity = Some(
+            ClientIdentity { agent: UserAgent::new(agent), ..ClientIdentity::default() }.into(),
+        );
         rpc.head.requires_leader = requires_leader;
         rpc.head.timeout_ms = timeout_ms;
 
@@ -298,7 +315,10 @@ fn snapshots_do_not_hide_that_a_followers_writes_are_dropped() {
         cluster.run_for(250);
         cluster.world.leader().is_some_and(|it| it != leader)
     });
-    assert_eq!((cluster.world.invariants.snapshot_install_count > 0, has_handed_over), (true, true));
+    assert_eq!(
+        (cluster.world.invariants.snapshot_install_count > 0, has_handed_over),
+        (true, true)
+    );
 }
 
 #[test]
@@ -315,7 +335,11 @@ fn a_follower_whose_large_writes_are_dropped_rejects_its_clients() {
     let write = open(&mut cluster, at, put(LARGE_BYTES));
     assert_rejects_clients(&mut cluster, at, stream, NotReadyReason::Undelivered);
     let result = cluster.await_call(write);
-    assert_eq!(result, Err(Error::NotServing(NotReadyReason::Undelivered)), "it was never committed");
+    assert_eq!(
+        result,
+        Err(Error::NotServing(NotReadyReason::Undelivered)),
+        "it was never committed"
+    );
     assert_eq!(cluster.leader(), next, "it asks for another leader only once");
     assert_serves_again(&mut cluster, at);
 }
@@ -331,7 +355,8 @@ fn a_leader_that_receives_no_large_writes_is_asked_to_hand_over() {
     assert_eq!(error_of(&mut cluster, at, put(LARGE_BYTES)), None, "after {errors:?}");
 }
 
-/// Fills the disk of the follower `at`, and writes through the leader until that follower is not ready.
+/// Fills the disk of the follower `at`, and writes through the leader until that follower is not
+/// ready.
 fn fill_follower(cluster: &mut TestCluster, leader: usize, at: usize) {
     cluster.world.hosts[at].disk.set_full(true);
     while cluster.replica(at).is_serving() {
@@ -347,7 +372,10 @@ fn a_follower_whose_disk_alone_is_full_rejects_its_clients() {
     cluster.write(leader, 0);
     let stream = watch(&mut cluster, at);
     fill_follower(&mut cluster, leader, at);
-    assert_eq!(error_of(&mut cluster, at, put(1)), Some(Error::NotServing(NotReadyReason::DiskFull)));
+    assert_eq!(
+        error_of(&mut cluster, at, put(1)),
+        Some(Error::NotServing(NotReadyReason::DiskFull))
+    );
     assert_eq!(error_of(&mut cluster, at, range(false)), None, "it still follows the leader");
     (0..60).for_each(|_| assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None));
     assert_rejects_clients(&mut cluster, at, stream, NotReadyReason::DiskFull);
@@ -358,7 +386,8 @@ fn a_follower_whose_disk_alone_is_full_rejects_its_clients() {
 
 #[test]
 fn a_write_in_flight_is_never_rejected_as_retryable() {
-    // Keep no log entries in memory, so that the follower cannot apply the write before its disk has stored it.
+    // Keep no log entries in memory, so that the follower cannot apply the write before its disk
+    // has stored it.
     let mut cluster = TestCluster::with_plan(3, |plan| plan.retained_log_bytes = 0).settle();
     let at = cluster.followers()[0];
     cluster.world.hosts[at].hung_until_us = u64::MAX;
@@ -390,7 +419,8 @@ fn a_leader_whose_disk_alone_fills_up_rejects_no_put() {
     assert_eq!(cluster.replica(leader).call_rejection(), Some(NotReadyReason::DiskFull));
 }
 
-/// Transfers the leadership to a follower, and fills that server's disk within its first second as leader.
+/// Transfers the leadership to a follower, and fills that server's disk within its first second as
+/// leader.
 fn new_leader_with_full_disk(cluster: &mut TestCluster) -> (usize, usize) {
     let before = cluster.leader();
     let leader = cluster.followers()[0];
@@ -412,7 +442,8 @@ fn a_full_leader_keeps_the_puts_of_followers_for_its_successor() {
 
 #[test]
 fn a_full_leader_rejects_the_puts_of_its_clients_before_it_has_handed_over() {
-    // Try several timings: the transfer begins at the next periodic maintenance, which may come before the put is rejected.
+    // Try several timings: the transfer begins at the next periodic maintenance, which may come
+    // before the put is rejected.
     let still_leads = [0, 10, 20].map(|phase_ms| {
         let mut cluster = TestCluster::settled(3);
         let (full, _) = new_leader_with_full_disk(&mut cluster);
@@ -432,7 +463,10 @@ fn a_full_member_rejects_puts_during_an_election() {
     fill_follower(&mut cluster, leader, full);
     cluster.cut_off(full, true);
     cluster.run_until("it knows no leader", |it| it.replica(full).raft().leadership().1.is_none());
-    assert_eq!(error_of(&mut cluster, full, put(1)), Some(Error::NotServing(NotReadyReason::DiskFull)));
+    assert_eq!(
+        error_of(&mut cluster, full, put(1)),
+        Some(Error::NotServing(NotReadyReason::DiskFull))
+    );
 }
 
 #[test]
@@ -444,7 +478,8 @@ fn equally_full_members_keep_their_new_leader_and_reject_puts() {
             cluster.run_for(50);
         }
         cluster.run_for(3_000 + phase_ms);
-        // Restart one follower, so that the two followers report their free space at different times.
+        // Restart one follower, so that the two followers report their free space at different
+        // times.
         let leader = cluster.leader();
         let at = cluster.followers()[0];
         cluster.restart(at);

@@ -1,4 +1,5 @@
-//! Scenarios in which a member's files or in-memory store are corrupt, and the member must repair them or heal from its peers.
+//! Scenarios in which a member's files or in-memory store are corrupt, and the member must repair
+//! them or heal from its peers.
 
 use std::assert_matches;
 
@@ -13,7 +14,8 @@ use mokv::types::NodeId;
 const FIRST_SEGMENT: FileName = FileName::Segment(SegmentId(1));
 /// An offset in the first block of a segment.
 const FIRST_BLOCK: usize = BLOCK_BYTES + 40;
-/// A time that covers several timeouts of a request to heal, and several periodic integrity checks, in ms.
+/// A time that covers several timeouts of a request to heal, and several periodic integrity checks,
+/// in ms.
 const LONG_MS: u64 = 40_000;
 
 #[test]
@@ -40,7 +42,10 @@ fn without_a_majority_no_corrupt_file_is_changed() {
         let before = files(&cluster);
         cluster.run_for(LONG_MS);
         assert!(files(&cluster) == before, "{corrupt_count} of {size}");
-        assert!(cluster.world.counters.corruptions_detected > corrupt_count as u64, "each stops, and starts again");
+        assert!(
+            cluster.world.counters.corruptions_detected > corrupt_count as u64,
+            "each stops, and starts again"
+        );
     }
 }
 
@@ -99,7 +104,8 @@ fn an_idle_member_repairs_each_kind_of_file() {
         (FileName::Identity, BLOCK_BYTES + 22),
         (FileName::HardState, 22),
     ] {
-        let is_sound = |cluster: &TestCluster| cluster.world.hosts[at].disk.is_intact(segment_bytes);
+        let is_sound =
+            |cluster: &TestCluster| cluster.world.hosts[at].disk.is_intact(segment_bytes);
         cluster.world.hosts[at].disk.flip(file, offset);
         assert!(!is_sound(&cluster), "{file}");
         cluster.run_until("the file is repaired", is_sound);
@@ -116,11 +122,13 @@ fn a_repair_keeps_the_entries_that_no_snapshot_has() {
     let hung = cluster.followers()[0];
     let segment_bytes = cluster.world.plan.segment_bytes;
     cluster.world.hosts[hung].hung_until_us = cluster.world.now_us + LONG_MS * 1_000;
-    // This entry cannot commit while the follower hangs, so the snapshot for the repair must wait for it.
+    // This entry cannot commit while the follower hangs, so the snapshot for the repair must wait
+    // for it.
     cluster.set(leader, 1);
     cluster.run_for(500);
     cluster.world.hosts[leader].disk.flip(FIRST_SEGMENT, 20);
-    let is_sound = |cluster: &TestCluster| cluster.world.hosts[leader].disk.is_intact(segment_bytes);
+    let is_sound =
+        |cluster: &TestCluster| cluster.world.hosts[leader].disk.is_intact(segment_bytes);
     cluster.run_for(LONG_MS / 2);
     assert!(!is_sound(&cluster), "the only copy of the entry is deleted");
     cluster.run_until("the file is repaired", is_sound);
@@ -239,14 +247,18 @@ pub(super) fn corrupt_log(cluster: &mut TestCluster, at: usize) -> NodeId {
     cluster.id(at)
 }
 
-/// Changes the store of a server without a log entry, so that it diverges from the other members. Returns the server's id.
+/// Changes the store of a server without a log entry, so that it diverges from the other members.
+/// Returns the server's id.
 fn diverge(cluster: &mut TestCluster, at: usize) -> NodeId {
-    let ProcessState::Running(server) = &mut cluster.world.hosts[at].process else { panic!("it runs") };
+    let ProcessState::Running(server) = &mut cluster.world.hosts[at].process else {
+        panic!("it runs")
+    };
     server.diverge("stray");
     cluster.id(at)
 }
 
-/// Waits until the server at `at` has healed: a new identity has replaced `old` as a voter, and has the key.
+/// Waits until the server at `at` has healed: a new identity has replaced `old` as a voter, and has
+/// the key.
 pub(super) fn await_healed(cluster: &mut TestCluster, at: usize, old: NodeId) {
     cluster.run_until("it has healed", |cluster| {
         let is_new = cluster.is_running(at) && cluster.id(at) != old;
@@ -273,7 +285,10 @@ fn a_corrupt_learner_and_a_corrupt_voter_leave_a_majority() {
     assert_eq!(crate::liveness::run_liveness_phase(&mut cluster.world), Ok(()));
 }
 
-/// A corrupt server asks to heal under a new id. If it crashes before it has stored that id, it draws another, so the learner with the first id never runs. A forced removal may promote that learner or not. Either way only two voters have data, and the learner must not be counted as redundancy.
+/// A corrupt server asks to heal under a new id. If it crashes before it has stored that id, it
+/// draws another, so the learner with the first id never runs. A forced removal may promote that
+/// learner or not. Either way only two voters have data, and the learner must not be counted as
+/// redundancy.
 #[test]
 fn a_learner_that_never_starts_adds_no_redundancy_even_if_it_is_promoted() {
     for gets_vote in [true, false] {
@@ -286,7 +301,8 @@ fn a_learner_that_never_starts_adds_no_redundancy_even_if_it_is_promoted() {
             cluster.world.invariants.allow_removal(id);
             let is_removed = (0..60).any(|_| {
                 cluster.run_for(250);
-                cluster.with_replica(leader, |replica, now_ms| replica.remove(id, true, now_ms)) == Ok(true)
+                cluster.with_replica(leader, |replica, now_ms| replica.remove(id, true, now_ms))
+                    == Ok(true)
             });
             assert!(is_removed);
         };
@@ -311,7 +327,8 @@ fn a_learner_that_never_starts_adds_no_redundancy_even_if_it_is_promoted() {
         cluster.run_for(1_000);
         assert_eq!(configuration(&cluster).is_voter(learner), gets_vote);
 
-        // The cluster would not survive the loss of either remaining voter, so the nemesis must not corrupt their disks.
+        // The cluster would not survive the loss of either remaining voter, so the nemesis must not
+        // corrupt their disks.
         cluster.world.refresh_atlas();
         assert!(!cluster.world.may_lose_data(leader) && !cluster.world.may_lose_data(other));
         cluster.stop(other);

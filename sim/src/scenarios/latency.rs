@@ -1,10 +1,11 @@
-//! Scenarios which check that the latency of a call depends only on the fastest majority, with slow disks and with long round trips.
+//! Scenarios which check that the latency of a call depends only on the fastest majority, with slow
+//! disks and with long round trips.
 
 use std::assert_matches;
 
 use super::cluster::TestCluster;
 use crate::disk::DiskPlan;
-use crate::history::{ClientCall, WorkloadKey, OperationId, CallResult};
+use crate::history::{CallResult, ClientCall, OperationId, WorkloadKey};
 use crate::plan::RunPlan;
 use crate::speeds::MachineSpeeds;
 
@@ -44,7 +45,8 @@ impl TestCluster {
         self.world.hosts[at].disk.set_plan(plan);
     }
 
-    /// Sends a put and a get to the member at `at` every 3 ms, and returns the latencies of the puts and of the gets. All must succeed.
+    /// Sends a put and a get to the member at `at` every 3 ms, and returns the latencies of the
+    /// puts and of the gets. All must succeed.
     fn time_calls(&mut self, at: usize, duration_ms: u64) -> [Durations; 2] {
         let mut puts = Vec::new();
         let mut gets = Vec::new();
@@ -103,7 +105,8 @@ fn a_stall_of_one_cloud_disk_delays_no_call() {
         let [puts, _] = cluster.time_calls(leader, 100);
         assert!(puts.max() <= 9, "{stalled} stalls: {puts:?}");
 
-        // Repeat on an idle cluster. Under load, the next put would flush any entries that were held back, and hide the delay.
+        // Repeat on an idle cluster. Under load, the next put would flush any entries that were
+        // held back, and hide the delay.
         cluster.run_for(2_000);
         cluster.world.hosts[stalled].hung_until_us = cluster.world.now_us + 60_000;
         for _ in 0..3 {
@@ -120,7 +123,8 @@ fn calls_over_a_distance_do_not_queue() {
         let mut cluster = settled(size, |_| {});
         cluster.world.network.set_round_trip(1_000 * trip_ms);
 
-        // With three members, a follower and the leader are already a majority, so a read at the follower needs only one round trip.
+        // With three members, a follower and the leader are already a majority, so a read at the
+        // follower needs only one round trip.
         let at_follower = (cluster.followers()[0], 2, if size == 3 { 1 } else { 2 });
         for (at, put_trips, get_trips) in [(cluster.leader(), 1, 1), at_follower] {
             let [puts, gets] = cluster.time_calls(at, 1_000);
@@ -140,7 +144,10 @@ fn a_queued_call_completes_without_more_input() {
     for _ in 0..10 {
         let mut calls = Vec::new();
         for _ in 0..4 {
-            calls.extend([cluster.set(leader, 0), cluster.invoke(leader, ClientCall::Get { key: WorkloadKey(1) })]);
+            calls.extend([
+                cluster.set(leader, 0),
+                cluster.invoke(leader, ClientCall::Get { key: WorkloadKey(1) }),
+            ]);
             cluster.world.run_for(200).expect("no invariant breaks");
         }
         for call in calls {
@@ -151,7 +158,8 @@ fn a_queued_call_completes_without_more_input() {
 
 #[test]
 fn a_distant_server_gets_its_vote_under_load() {
-    let distant = MachineSpeeds { hosts: 1 << 3, round_trip_us: 200_000, ..MachineSpeeds::default() };
+    let distant =
+        MachineSpeeds { hosts: 1 << 3, round_trip_us: 200_000, ..MachineSpeeds::default() };
     let mut cluster = settled(3, |plan| plan.speeds = distant);
     let leader = cluster.leader();
     let added = cluster.add();

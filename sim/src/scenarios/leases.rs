@@ -1,7 +1,7 @@
 //! Scenarios in which clients renew leases at all members.
 
 use super::cluster::TestCluster;
-use crate::rpc::{SimCredential, CallEvent, SimCall};
+use crate::rpc::{CallEvent, SimCall, SimCredential};
 use crate::server::ProcessInput;
 use crate::workload::SimRequestId;
 use mokv::proto::authpb::UserAddOptions;
@@ -10,7 +10,8 @@ use mokv::service::Request;
 use mokv::store::{AuthError, ROOT};
 
 const MEMBERS: usize = 5;
-/// The number of clients that keep renewing a lease. They go round-robin, with one renewal every 5 ms.
+/// The number of clients that keep renewing a lease. They go round-robin, with one renewal every 5
+/// ms.
 const CLIENTS: usize = 200;
 
 /// A keep-alive stream: the machine of its member, and the id of its call.
@@ -69,7 +70,8 @@ fn a_fleet_shares_commits_and_a_thread_that_goes_round_five_members_waits_only_a
     assert!(waits <= MEMBERS, "{waits} of its renewals have waited");
 }
 
-/// Returns a cluster with access control enabled, and with lease 1 attached to a key. The user `root` may renew the lease. The user `ann` may not, because she lacks permission for that key.
+/// Returns a cluster with access control enabled, and with lease 1 attached to a key. The user
+/// `root` may renew the lease. The user `ann` may not, because she lacks permission for that key.
 fn with_guarded_lease() -> TestCluster {
     let mut cluster = TestCluster::settled(3);
     let user = |name: &str| {
@@ -95,7 +97,8 @@ fn with_guarded_lease() -> TestCluster {
     cluster
 }
 
-/// The result of a renewal reveals only whether it was permitted. So the two followers serve users with different permissions, which makes a mix-up of their results visible.
+/// The result of a renewal reveals only whether it was permitted. So the two followers serve users
+/// with different permissions, which makes a mix-up of their results visible.
 #[test]
 fn the_renewals_of_two_followers_in_one_entry_get_their_own_results() {
     let mut cluster = with_guarded_lease();
@@ -104,7 +107,8 @@ fn the_renewals_of_two_followers_in_one_entry_get_their_own_results() {
     let mut calls = Vec::new();
     for client in 0..40 {
         for (at, user) in users.repeat(3) {
-            let rpc = SimCall::new(client, renewal()).with_credential(SimCredential::Certificate(user));
+            let rpc =
+                SimCall::new(client, renewal()).with_credential(SimCredential::Certificate(user));
             let call = cluster.world.open(at, rpc);
             cluster.renew((at, call));
             calls.push((user, call));

@@ -1,6 +1,7 @@
-//! Liveness scenarios, in which a cluster or a member could get stuck or wait needlessly: elections, hung leaders, removals and shutdowns.
+//! Liveness scenarios, in which a cluster or a member could get stuck or wait needlessly:
+//! elections, hung leaders, removals and shutdowns.
 
-use super::cluster::{TestCluster, DEAD_AFTER_MS};
+use super::cluster::{DEAD_AFTER_MS, TestCluster};
 use crate::plan::BootstrapMode;
 use mokv::types::NodeId;
 
@@ -8,7 +9,9 @@ use mokv::types::NodeId;
 const REMOVED: usize = 3;
 
 impl TestCluster {
-    /// Returns a cluster with the `confirm-moves` setting and without seeds, and the id of a member that it has removed as dead. The remaining members have restarted since, so their gossip tables no longer list that member.
+    /// Returns a cluster with the `confirm-moves` setting and without seeds, and the id of a member
+    /// that it has removed as dead. The remaining members have restarted since, so their gossip
+    /// tables no longer list that member.
     fn after_removal() -> (TestCluster, NodeId) {
         let mut cluster = TestCluster::with_key(REMOVED + 1, BootstrapMode::Majority, 0);
         let id = cluster.id(REMOVED);
@@ -22,7 +25,8 @@ impl TestCluster {
         (cluster, id)
     }
 
-    /// Sends SIGTERM to these servers, `gap_ms` apart. Returns the number of elections until all have exited.
+    /// Sends SIGTERM to these servers, `gap_ms` apart. Returns the number of elections until all
+    /// have exited.
     fn terminate(&mut self, hosts: &[usize], gap_ms: u64) -> u64 {
         let term = |it: &TestCluster| {
             let running = (0..it.world.hosts.len()).filter(|at| it.is_running(*at));
@@ -40,7 +44,10 @@ impl TestCluster {
             self.run_for(1);
         }
         let elections = last - first;
-        assert!(!hosts.iter().any(|at| self.is_running(*at)), "one runs after {elections} elections");
+        assert!(
+            !hosts.iter().any(|at| self.is_running(*at)),
+            "one runs after {elections} elections"
+        );
         elections
     }
 }
@@ -67,7 +74,8 @@ fn an_overwritten_promotion_blocks_no_election() {
     cluster.run_for(200);
     cluster.stop(second);
 
-    // Hang the disk of a voter, so that the learner stays leader long enough for its timers to fire.
+    // Hang the disk of a voter, so that the learner stays leader long enough for its timers to
+    // fire.
     [first, third].into_iter().for_each(|at| cluster.start(at));
     cluster.step_until(|it| it.world.leader() == Some(learner));
     cluster.world.hosts[third].hung_until_us = cluster.world.now_us + 1_000_000;
@@ -91,7 +99,8 @@ fn a_stalled_leader_is_replaced_soon_after_the_other_disks_resume() {
     }
 }
 
-/// Returns a cluster whose leader's election timeout has backed off to its maximum, because the leader has lost its majority several times.
+/// Returns a cluster whose leader's election timeout has backed off to its maximum, because the
+/// leader has lost its majority several times.
 fn after_lost_majorities() -> TestCluster {
     let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
@@ -128,7 +137,8 @@ fn a_leader_with_stretched_timeouts_stays_if_its_disk_is_only_slow() {
     for stall_us in [3_500_000, 2_000_000, 2_000_000] {
         cluster.world.hosts[leader].hung_until_us = cluster.world.now_us + stall_us;
         cluster.write(leader, 0);
-        // The followers commit the write without the leader's disk, so the write returns before the stall ends. Wait for the rest of the stall.
+        // The followers commit the write without the leader's disk, so the write returns before the
+        // stall ends. Wait for the rest of the stall.
         cluster.run_for(stall_us / 1_000 + 100);
     }
     assert_eq!(cluster.replica(leader).status().term, term, "a slow write has deposed the leader");
@@ -160,7 +170,8 @@ fn members_that_stop_together_do_not_pass_leadership_around() {
         for seed in 0..4 {
             let mut cluster = TestCluster::with_plan(size, |plan| plan.seed = seed).settle();
             cluster.run_for(1_000);
-            // Among equal followers, a leader transfers to the one with the highest id. Stop the servers in that order, which is the worst case.
+            // Among equal followers, a leader transfers to the one with the highest id. Stop the
+            // servers in that order, which is the worst case.
             let mut hosts = cluster.followers();
             hosts.sort_by_key(|at| std::cmp::Reverse(cluster.id(*at)));
             hosts.insert(0, cluster.leader());

@@ -33,13 +33,15 @@ fn a_call_with_an_unknown_outcome_leaves_no_lock_behind() {
     let followers = cluster.followers();
     cluster.call(leader, Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 600 }));
 
-    // Without its followers, the leader appends the lock request to its log, but cannot commit it before the call ends.
+    // Without its followers, the leader appends the lock request to its log, but cannot commit it
+    // before the call ends.
     followers.iter().for_each(|at| cluster.stop(*at));
     let lock = Request::Lock(LockRequest { name: "lock".into(), lease: 1 });
     let call = cluster.world.open(leader, SimCall::new(0, lock));
     assert_eq!(cluster.await_call(call), Err(Error::OutcomeUnknown));
 
-    // The former leader has the longer log, so it wins the election and commits the lock request after all.
+    // The former leader has the longer log, so it wins the election and commits the lock request
+    // after all.
     let before = cluster.world.invariants.model().revision();
     cluster.start(followers[0]);
     cluster.run_until("the key is created and deleted", |it| {

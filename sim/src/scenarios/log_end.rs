@@ -1,4 +1,5 @@
-//! Scenarios with corruption at the end of the log. Recovery distinguishes it from a torn write by the end mark, a separate file that records the last durable block.
+//! Scenarios with corruption at the end of the log. Recovery distinguishes it from a torn write by
+//! the end mark, a separate file that records the last durable block.
 
 use super::cluster::TestCluster;
 use crate::disk::{ExpectedRecovery, LedgerBlock};
@@ -14,7 +15,8 @@ fn last_block(cluster: &TestCluster, at: usize) -> LedgerBlock {
     cluster.world.hosts[at].disk.last_durable_block().expect("the log has a block")
 }
 
-/// Corrupts a log block of a stopped server and starts that server. Its recovery must detect the corruption.
+/// Corrupts a log block of a stopped server and starts that server. Its recovery must detect the
+/// corruption.
 fn start_corrupted(cluster: &mut TestCluster, at: usize, block: LedgerBlock, in_header: bool) {
     cluster.world.hosts[at].disk.flip_block(block, in_header);
     cluster.world.hosts[at].expected_recovery = Some(ExpectedRecovery::Detect);
@@ -94,7 +96,8 @@ fn a_clean_stop_marks_the_last_block() {
 fn no_write_waits_for_the_mark_within_a_segment() {
     const FLUSH_US: u64 = 300_000;
     let slow = |plan: &mut crate::plan::RunPlan| {
-        plan.speeds = MachineSpeeds { hosts: u64::MAX, flush_us: FLUSH_US, ..MachineSpeeds::default() };
+        plan.speeds =
+            MachineSpeeds { hosts: u64::MAX, flush_us: FLUSH_US, ..MachineSpeeds::default() };
     };
     let mut cluster = TestCluster::with_plan(1, slow).settle();
     cluster.write(0, 0);
@@ -125,7 +128,8 @@ fn a_write_in_a_new_segment_survives_a_power_loss() {
     // Values have up to this size, so about every third write begins a new segment.
     cluster.world.workload.set_value_bytes(20 << 10);
 
-    // Repeat many times: a rename that was not synced often survives a power loss anyway, so one round would prove little.
+    // Repeat many times: a rename that was not synced often survives a power loss anyway, so one
+    // round would prove little.
     for _ in 0..50 {
         let revision = cluster.write(0, 0);
         cluster.run_until("the write is marked", |cluster| is_marked(cluster, 0));

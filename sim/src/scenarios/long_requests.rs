@@ -11,7 +11,8 @@ const WORK_US: u64 = 1_000;
 
 /// Returns a cluster that has `KEYS` keys, and its leader.
 fn filled() -> (TestCluster, usize) {
-    // Postpone the periodic hash check. It hashes a thousand keys per page, which would also take a second at this speed.
+    // Postpone the periodic hash check. It hashes a thousand keys per page, which would also take a
+    // second at this speed.
     let mut cluster = TestCluster::with_plan(3, |plan| plan.check_interval_ms = 600_000).settle();
     let leader = cluster.leader();
     for number in 0..KEYS {
@@ -47,7 +48,8 @@ fn no_shard_answers_with_a_part_of_a_delete() {
     let delete = cluster.world.open(leader, SimCall::new(0, delete_all()));
     cluster.step_until(|cluster| cluster.replica(leader).store().is_paused());
 
-    // Send gets during the delete. For each group of gets, the simulated server compares the shard with the store.
+    // Send gets during the delete. For each group of gets, the simulated server compares the shard
+    // with the store.
     let get = |number| {
         let key = format!("many/{number}").into();
         let request =

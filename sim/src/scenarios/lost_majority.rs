@@ -1,4 +1,5 @@
-//! Scenarios for `mokv recover`, which forces a new cluster from a surviving member after the majority is lost.
+//! Scenarios for `mokv recover`, which forces a new cluster from a surviving member after the
+//! majority is lost.
 
 use super::cluster::TestCluster;
 use super::recovery::BACKUP_REVISION;
@@ -11,7 +12,8 @@ use mokv::storage::{BLOCK_BYTES, FileName};
 use mokv::types::Revision;
 
 impl TestCluster {
-    /// Returns a cluster that has written key 0, and in which only the first `survivors` servers still run.
+    /// Returns a cluster that has written key 0, and in which only the first `survivors` servers
+    /// still run.
     fn after_loss(size: usize, survivors: usize) -> TestCluster {
         let mut cluster = TestCluster::with_key(size, BootstrapMode::Together, 0);
         cluster.world.is_replacing_cluster = true;
@@ -34,7 +36,8 @@ impl TestCluster {
         self.world.hosts[at].recovery_outcome.clone().expect("it has restarted")
     }
 
-    /// Returns the snapshots and spare log segments of a machine: those in its quarantine directory if `is_quarantined`, and otherwise those in the data directory itself.
+    /// Returns the snapshots and spare log segments of a machine: those in its quarantine directory
+    /// if `is_quarantined`, and otherwise those in the data directory itself.
     fn large_files(&self, at: usize, is_quarantined: bool) -> Vec<FileName> {
         let paths = self.world.hosts[at].disk.paths();
         let names = paths.iter().filter_map(|path| match is_quarantined {
@@ -169,7 +172,11 @@ fn a_majority_that_returns_after_the_plan_keeps_its_cluster() {
         }
 
         cluster.world.order_recovery(0, &plan);
-        let expected = if elects_first { RecoveryBlocker::PlanOutdated } else { RecoveryBlocker::MajorityRuns };
+        let expected = if elects_first {
+            RecoveryBlocker::PlanOutdated
+        } else {
+            RecoveryBlocker::MajorityRuns
+        };
         assert_eq!(cluster.outcome(0), Err(expected.to_string()));
         assert_eq!((cluster.await_serving_revision(0), cluster.id(0)), (BACKUP_REVISION, id));
     }
@@ -191,8 +198,13 @@ fn a_full_disk_leaves_the_old_member_running() {
 
 #[test]
 fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
-    let crashes = (0..)
-        .flat_map(|ops| [false, true].map(|is_torn| StartupCrash { ops_before_crash: ops, is_torn, loses_power: is_torn }));
+    let crashes = (0..).flat_map(|ops| {
+        [false, true].map(|is_torn| StartupCrash {
+            ops_before_crash: ops,
+            is_torn,
+            loses_power: is_torn,
+        })
+    });
     let strikes = |crash: &StartupCrash| {
         let mut cluster = TestCluster::after_loss(3, 1);
         let id = cluster.id(0);

@@ -1,9 +1,11 @@
-//! Scenarios in which machines are replaced by new ones with different names, as in an auto-scaling group. No operator intervenes.
+//! Scenarios in which machines are replaced by new ones with different names, as in an auto-scaling
+//! group. No operator intervenes.
 
 use super::cluster::TestCluster;
 use crate::plan::BootstrapMode;
 
-/// Returns a cluster with the production default for the timeout after which dead members are removed.
+/// Returns a cluster with the production default for the timeout after which dead members are
+/// removed.
 fn group(size: usize) -> TestCluster {
     let cluster = TestCluster::with_plan(size, |plan| {
         plan.bootstrap_mode = BootstrapMode::Together;
@@ -35,7 +37,8 @@ impl TestCluster {
         if is_killed { self.world.kill(at) } else { self.world.stop(at) }
     }
 
-    /// Starts a new machine to replace the stopped machine `at`, and waits until its server is a voter.
+    /// Starts a new machine to replace the stopped machine `at`, and waits until its server is a
+    /// voter.
     fn start_replacement(&mut self, at: usize) {
         self.stop(at);
         self.world.wipe(at);

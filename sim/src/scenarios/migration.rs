@@ -1,30 +1,38 @@
-//! Scenarios for the in-place migration from etcd. The migration starts by *freezing* etcd, so that its data no longer changes; a *thaw* lets etcd accept writes again. In these scenarios no server's flags name another member, and the flags of machine 0 would allow it to bootstrap alone.
+//! Scenarios for the in-place migration from etcd. The migration starts by *freezing* etcd, so that
+//! its data no longer changes; a *thaw* lets etcd accept writes again. In these scenarios no
+//! server's flags name another member, and the flags of machine 0 would allow it to bootstrap
+//! alone.
 
 use super::cluster::TestCluster;
 use super::recovery::{ALL, BACKUP_REVISION};
-use crate::disk::{StartupCrash, DiskPlan, SimDisk};
+use crate::disk::{DiskPlan, SimDisk, StartupCrash};
 use crate::plan::BootstrapMode;
 use crate::world::{SimBackup, SimEtcd};
 use mokv::replica::ClusterWaitReason;
-use mokv::replica::lifecycle::startup::{DataDirFiles, GUARD, GUARD_TEXT, MemberDir, StartRemedy, write_etcd_guard};
+use mokv::replica::lifecycle::startup::{
+    DataDirFiles, GUARD, GUARD_TEXT, MemberDir, StartRemedy, write_etcd_guard,
+};
 use mokv::types::Revision;
 
 /// The revision of key 0 after etcd has been unfrozen and has written the key again.
 const LATER: Option<Revision> = Some(Revision(3));
 
 impl TestCluster {
-    /// Replaces the members by a simulated etcd cluster, whose members in `quorum` are frozen for the migration. Also returns the later data that etcd has if it is unfrozen and written to.
+    /// Replaces the members by a simulated etcd cluster, whose members in `quorum` are frozen for
+    /// the migration. Also returns the later data that etcd has if it is unfrozen and written to.
     pub(super) fn freeze(&mut self, quorum: &[usize]) -> (SimEtcd, SimBackup) {
         self.world.is_replacing_cluster = true;
         self.world.invariants.is_unattended = true;
-        let (data, later) = (self.back_up_and_overwrite(), self.world.save_backup(0).expect("it has data"));
+        let (data, later) =
+            (self.back_up_and_overwrite(), self.world.save_backup(0).expect("it has data"));
         let mut etcd = SimEtcd::new(&mut self.world, data);
         self.world.hosts.iter_mut().for_each(|host| host.seed_hosts = Some(vec![]));
         etcd.freeze(&mut self.world, quorum);
         (etcd, later)
     }
 
-    /// Checks that the server at `at` still waits for a second member with frozen etcd data, even after the longest wait of a bootstrap.
+    /// Checks that the server at `at` still waits for a second member with frozen etcd data, even
+    /// after the longest wait of a bootstrap.
     fn assert_stays_alone(&mut self, at: usize) {
         self.run_for(15_000);
         let waiting = self.replica(at).wait_reason();
@@ -39,7 +47,10 @@ fn a_member_that_missed_the_freeze_changes_nothing_until_the_others_serve() {
     let paths = cluster.world.hosts[0].disk.paths();
     (0..2).for_each(|at| cluster.spawn(at));
     cluster.assert_stays_alone(1);
-    assert_eq!((cluster.await_start_error(0), cluster.world.hosts[0].disk.paths()), (StartRemedy::Import, paths));
+    assert_eq!(
+        (cluster.await_start_error(0), cluster.world.hosts[0].disk.paths()),
+        (StartRemedy::Import, paths)
+    );
     cluster.spawn(2);
     assert_eq!(ALL.map(|at| cluster.await_serving_revision(at)), [BACKUP_REVISION; 3]);
     assert_eq!(cluster.replica(0).member_id(cluster.id(0)), 1, "it keeps the id of etcd");
@@ -157,7 +168,8 @@ fn etcd_does_not_start_where_a_first_entry_was_accepted() {
 fn a_guard_survives_a_power_loss_after_any_failed_attempt() {
     for seed in 0..1_000 {
         let mut disk = SimDisk::new(seed, DiskPlan::default());
-        disk.planned_crash = Some(StartupCrash { ops_before_crash: seed % 12, is_torn: true, loses_power: false });
+        disk.planned_crash =
+            Some(StartupCrash { ops_before_crash: seed % 12, is_torn: true, loses_power: false });
         let _ = write_etcd_guard(&mut disk.dir(), MemberDir::EtcdSubdir);
         disk.planned_crash = None;
         write_etcd_guard(&mut disk.dir(), MemberDir::EtcdSubdir).expect("the disk works");

@@ -1,48 +1,50 @@
-//! Scripted scenarios: tests that drive a simulated cluster into situations that random faults rarely reach. The invariants are checked as in any other run. This file has the basic ones for requests, leadership, membership and full disks.
+//! Scripted scenarios: tests that drive a simulated cluster into situations that random faults
+//! rarely reach. The invariants are checked as in any other run. This file has the basic ones for
+//! requests, leadership, membership and full disks.
 
 mod addresses;
 mod apply_ahead;
 mod archive;
+mod bootstrap;
+mod capacity;
 mod catch_up;
 mod cluster;
 mod crashes;
 mod flow;
 mod forwarding;
-mod bootstrap;
+mod gray_failures;
 mod healing;
 mod latency;
 mod leases;
 mod liveness;
 mod locks;
 mod log_end;
+mod long_requests;
 mod lost_majority;
+mod machine_replacement;
 mod migration;
+mod multi_tenancy;
+mod next_leader;
 mod outages;
 mod placement;
 mod pressure;
 mod reads;
 mod recovery;
-mod machine_replacement;
 mod revisions;
-mod capacity;
 mod seeds;
 mod service;
-mod gray_failures;
+mod slow_machines;
 mod snapshots;
 mod sorting;
-mod slow_machines;
-mod next_leader;
 mod supervised;
-mod multi_tenancy;
 mod upgrade;
 mod volumes;
-mod long_requests;
 
 use std::assert_matches;
 use std::collections::BTreeSet;
 
-use self::cluster::{TestCluster, DEAD_AFTER_MS};
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use self::cluster::{DEAD_AFTER_MS, TestCluster};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::plan::BootstrapMode;
 use mokv::gossip::{self, GossipState};
 use mokv::replica::{LeaveError, ServerRole};
@@ -50,7 +52,8 @@ use mokv::types::Revision;
 
 /// The factor by which the operations of a slow disk take longer.
 const SLOW_DISK: u64 = 100;
-/// The number of small uncommitted entries after which a leader queues new writes instead of proposing them.
+/// The number of small uncommitted entries after which a leader queues new writes instead of
+/// proposing them.
 const MAX_PROPOSED: usize = 2;
 
 #[test]
@@ -75,10 +78,12 @@ fn an_answer_to_a_batch_of_an_earlier_process_is_ignored() {
     let leader = cluster.leader();
     let other = cluster.followers()[0];
     let follower = cluster.followers()[1];
-    // Make the other follower so slow that it stores nothing during the test. Every commit then needs `follower`.
+    // Make the other follower so slow that it stores nothing during the test. Every commit then
+    // needs `follower`.
     cluster.world.hosts[other].disk.set_slow(1_000 * SLOW_DISK);
     cluster.world.hosts[follower].disk.set_slow(SLOW_DISK);
-    // Use up the leader's limit of uncommitted entries, so that the follower's forwarded batch waits in the leader's queue.
+    // Use up the leader's limit of uncommitted entries, so that the follower's forwarded batch
+    // waits in the leader's queue.
     for _ in 0..MAX_PROPOSED {
         cluster.set(leader, 0);
         cluster.run_for(2);
@@ -150,7 +155,8 @@ fn a_new_server_joins_as_a_learner_and_becomes_a_voter() {
 
 #[test]
 fn gossip_follows_a_member_to_its_new_address() {
-    // With this seed, a machine's host name resolves to its real address instead of a loopback address.
+    // With this seed, a machine's host name resolves to its real address instead of a loopback
+    // address.
     let mut cluster = TestCluster::with_plan(3, |plan| plan.seed = 2).settle();
     let leader = cluster.leader();
     let moved = cluster.followers()[0];
@@ -197,10 +203,12 @@ fn voters_that_stay_dead_are_removed_one_by_one_down_to_three() {
 
 #[test]
 fn servers_that_expect_each_other_make_one_cluster_and_none_decides_alone() {
-    let mut cluster = TestCluster::with_plan(3, |plan| plan.bootstrap_mode = BootstrapMode::Together);
+    let mut cluster =
+        TestCluster::with_plan(3, |plan| plan.bootstrap_mode = BootstrapMode::Together);
     let is_member = |cluster: &TestCluster, at| cluster.replica(at).status().cluster.is_some();
-    let bootstrapper =
-        |cluster: &TestCluster| (0..3).find(|at| cluster.is_running(*at) && is_member(cluster, *at));
+    let bootstrapper = |cluster: &TestCluster| {
+        (0..3).find(|at| cluster.is_running(*at) && is_member(cluster, *at))
+    };
     cluster.run_until("one has made a cluster", |cluster| bootstrapper(cluster).is_some());
     let bootstrapper = bootstrapper(&cluster).expect("there is one");
     cluster.cut_off(bootstrapper, true);
@@ -250,7 +258,8 @@ fn a_stopping_leader_transfers_leadership_first() {
 fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
     let mut cluster = TestCluster::settled(3);
     let follower = cluster.followers()[0];
-    // After the restart the follower has applied no entry yet, so its applied configuration is empty. It must not mistake that for its removal.
+    // After the restart the follower has applied no entry yet, so its applied configuration is
+    // empty. It must not mistake that for its removal.
     cluster.restart(follower);
     while cluster.voter_count() == 3 {
         leave(&mut cluster, follower);
@@ -258,7 +267,8 @@ fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
     }
     let hosts = &cluster.world.hosts;
     assert!(!hosts[follower].is_retired, "it learned of its removal before the restart");
-    // The restarted server has lost its request to leave, and its log still lists it as a voter. Once it is notified of its removal, it quarantines its data and rejoins as a new server.
+    // The restarted server has lost its request to leave, and its log still lists it as a voter.
+    // Once it is notified of its removal, it quarantines its data and rejoins as a new server.
     let id = cluster.id(follower);
     cluster.restart(follower);
     cluster.run_until("it is a new server", |cluster| {
@@ -324,10 +334,12 @@ fn a_leaving_leader_never_picks_a_leaving_successor() {
         }
         cluster.run_for(500);
     }
-    // Allow one transfer: it may begin before the leader has received the follower's request to leave.
+    // Allow one transfer: it may begin before the leader has received the follower's request to
+    // leave.
     let now = cluster.replica(leader).status().term;
     assert!(now.0 <= term.0 + 1, "from term {term} to {now}");
-    // Wait for the requests to leave to expire, which they do one second after they were last repeated.
+    // Wait for the requests to leave to expire, which they do one second after they were last
+    // repeated.
     cluster.run_for(1_500);
     cluster.cut_off(other, false);
     cluster.run_for(10_000);
@@ -340,13 +352,19 @@ fn of_two_members_that_leave_one_stays_where_too_few_voters_would_remain() {
     let refused = Err(LeaveError::TooFewVoters { remaining: 2, min_voters: 3 });
     let leaving = cluster.followers()[..2].to_vec();
     for at in &leaving {
-        assert_eq!(cluster.with_replica(*at, |replica, now_ms| replica.leave(false, now_ms)), Ok(false));
+        assert_eq!(
+            cluster.with_replica(*at, |replica, now_ms| replica.leave(false, now_ms)),
+            Ok(false)
+        );
     }
     cluster.run_until("one has left", |cluster| cluster.voter_count() == 3);
     cluster.run_for(10_000);
     assert_eq!(cluster.voter_count(), 3);
     let member = cluster.voters()[0];
-    assert_eq!(cluster.with_replica(member, |replica, now_ms| replica.leave(false, now_ms)), refused);
+    assert_eq!(
+        cluster.with_replica(member, |replica, now_ms| replica.leave(false, now_ms)),
+        refused
+    );
 }
 
 #[test]
@@ -382,14 +400,20 @@ fn a_follower_forwards_a_transfer_and_a_removal() {
     let next = cluster.followers()[1];
     let id = cluster.id(old);
     let to = Some(cluster.id(next));
-    assert_eq!(cluster.with_replica(asked, |replica, now_ms| replica.request_transfer(to, now_ms)), Ok(id));
+    assert_eq!(
+        cluster.with_replica(asked, |replica, now_ms| replica.request_transfer(to, now_ms)),
+        Ok(id)
+    );
     cluster.run_for(500);
     assert_eq!(cluster.leader(), next);
     cluster.world.invariants.allow_removal(id);
     cluster.stop(old);
     cluster.run_for(15_000);
     for is_done in [false, true] {
-        assert_eq!(cluster.with_replica(asked, |replica, now| replica.remove(id, true, now)), Ok(is_done));
+        assert_eq!(
+            cluster.with_replica(asked, |replica, now| replica.remove(id, true, now)),
+            Ok(is_done)
+        );
         cluster.run_for(500);
     }
     assert_eq!(cluster.voter_count(), 2);
@@ -409,14 +433,16 @@ fn a_majority_of_full_disks_rejects_puts_and_accepts_deletes() {
         is_refused |= cluster.await_result(write) == CallResult::NotDone;
     }
     assert!(is_refused, "13 MB were written to full disks");
-    // The put and the delete arrive at once. The rejection of the put must not fail the delete in the same batch.
+    // The put and the delete arrive at once. The rejection of the put must not fail the delete in
+    // the same batch.
     let write = cluster.set(full[0], 0);
     let delete = cluster.invoke(full[0], ClientCall::Delete { key: WorkloadKey(1) });
     assert_eq!(cluster.await_result(write), CallResult::NotDone);
     assert_eq!(cluster.await_result(delete), CallResult::Read(None), "the key had no value");
     for key in 0..3 {
         let delete = cluster.invoke(key, ClientCall::Delete { key: WorkloadKey(0) });
-        let is_done = matches!(cluster.await_result(delete), CallResult::Written(_) | CallResult::Read(None));
+        let is_done =
+            matches!(cluster.await_result(delete), CallResult::Written(_) | CallResult::Read(None));
         assert!(is_done, "deletes free space");
     }
     for at in &full {

@@ -1,10 +1,11 @@
-//! Scenarios in which several teams share a cluster: prefix quotas, and watches on idle keys while other keys are busy.
+//! Scenarios in which several teams share a cluster: prefix quotas, and watches on idle keys while
+//! other keys are busy.
 
 use std::assert_matches;
 
 use super::cluster::TestCluster;
 use super::service::{put, watch};
-use crate::rpc::{ReadSpeed, CallEvent, SimCall};
+use crate::rpc::{CallEvent, ReadSpeed, SimCall};
 use crate::server::ProcessInput;
 use crate::values::decode;
 use crate::workload::SimRequestId;
@@ -103,7 +104,8 @@ fn a_put_that_adds_nothing_passes_in_a_batch_that_the_leaders_quota_rejects() {
     }
 }
 
-/// Writes a key that the test does not watch, and compacts the history. Returns the compacted revision.
+/// Writes a key that the test does not watch, and compacts the history. Returns the compacted
+/// revision.
 fn compact_after_other_writes(cluster: &mut TestCluster, at: usize) -> i64 {
     (0..3).for_each(|_| cluster.call(at, put("other", 1)));
     let revision = cluster.world.invariants.model().revision();
@@ -140,7 +142,10 @@ fn a_quiet_watch_resumes_below_the_leaders_compaction_after_crashes_and_snapshot
             pb::WatchCreateRequest { key: key.into(), start_revision, ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let stream = cluster.world.open(at, SimCall::new(0, Request::Watch(Default::default())));
-        cluster.world.send_input(at, ProcessInput::Continue(stream, Some(Box::new(Request::Watch(request)))));
+        cluster.world.send_input(
+            at,
+            ProcessInput::Continue(stream, Some(Box::new(Request::Watch(request)))),
+        );
         cluster.run_for(1_000);
         assert!(!cluster.world.sessions.scripted[&stream].is_empty(), "the watch is created");
         responses(cluster, stream).iter().any(|it| it.canceled)
@@ -180,7 +185,10 @@ fn a_stop_sends_progress_to_a_quiet_watch_even_if_its_stream_is_offloaded() {
     cluster.run_for(10);
 
     cluster.world.stop(at);
-    assert_eq!([quiet, busy].map(|it| cluster.await_call(it)), [const { Err(Error::ShuttingDown) }; 2]);
+    assert_eq!(
+        [quiet, busy].map(|it| cluster.await_call(it)),
+        [const { Err(Error::ShuttingDown) }; 2]
+    );
     let last = responses(&cluster, quiet).pop().expect("it has responses");
     assert_eq!((last.events.len(), last.header.map(|it| it.revision)), (0, Some(compacted + 1)));
     assert!(responses(&cluster, busy).iter().all(|it| !it.events.is_empty()));
@@ -188,12 +196,14 @@ fn a_stop_sends_progress_to_a_quiet_watch_even_if_its_stream_is_offloaded() {
 
 #[test]
 fn the_progress_response_of_a_stop_hides_no_event() {
-    let mut cluster = TestCluster::with_plan(1, |plan| (plan.seed, plan.executors) = (1, 1)).settle();
+    let mut cluster =
+        TestCluster::with_plan(1, |plan| (plan.seed, plan.executors) = (1, 1)).settle();
     let slow = |_| watch(&mut cluster, 0, "slow", |rpc| rpc.read_speed = ReadSpeed::Slow);
     let streams = Vec::from_iter((0..16).map(slow));
     cluster.run_for(100);
 
-    // The clients are slow: some have not read the first event when the second is written, and none reads its events immediately.
+    // The clients are slow: some have not read the first event when the second is written, and none
+    // reads its events immediately.
     (0..2).for_each(|_| cluster.call(0, put("slow", 1)));
     compact_after_other_writes(&mut cluster, 0);
     cluster.world.stop(0);

@@ -4,7 +4,7 @@ use super::cluster::TestCluster;
 use crate::speeds::MachineSpeeds;
 use crate::world::SessionPhase;
 use mokv::raft::LeaderHealth;
-use mokv::types::{LogSpace, AdaptiveTiming};
+use mokv::types::{AdaptiveTiming, LogSpace};
 
 /// Waits until machine 0 is no longer the leader, and returns the new leader.
 fn successor(cluster: &mut TestCluster) -> usize {
@@ -66,7 +66,8 @@ fn a_transfer_passes_over_a_full_voter_even_if_it_is_preferred() {
     }
     cluster.run_for(1_000);
 
-    let chosen = cluster.with_replica(0, |replica, now_ms| replica.transfer_leadership(None, now_ms));
+    let chosen =
+        cluster.with_replica(0, |replica, now_ms| replica.transfer_leadership(None, now_ms));
     assert_eq!(chosen, Ok(cluster.id(2)));
 }
 
@@ -80,13 +81,15 @@ fn a_transfer_prefers_a_voter_whose_disk_was_slow_to_one_that_is_behind() {
     let slow = cluster.id(1);
     let late = cluster.id(2);
     let health = |cluster: &TestCluster, id| cluster.replica(0).raft().rank_of(id).health;
-    cluster.run_until("the leader knows", |cluster| health(cluster, slow) == LeaderHealth::SlowDisk);
+    cluster
+        .run_until("the leader knows", |cluster| health(cluster, slow) == LeaderHealth::SlowDisk);
 
     cluster.start(2);
     cluster.world.hosts[2].log_hung_until_us = u64::MAX;
     cluster.run_until("the late one answers", |cluster| {
         let raft = cluster.replica(0).raft();
-        health(cluster, late) == LeaderHealth::Healthy && raft.best_successor(|id| id == late).is_some()
+        health(cluster, late) == LeaderHealth::Healthy
+            && raft.best_successor(|id| id == late).is_some()
     });
     assert_eq!(
         cluster.with_replica(0, |replica, now_ms| replica.transfer_leadership(None, now_ms)),
@@ -101,7 +104,8 @@ fn a_failed_transfer_is_followed_by_one_to_another_voter() {
     let mut cluster = cluster.settle();
     cluster.run_for(2_000);
 
-    // The preferred voter crashes before it reads the leader's TimeoutNow message, and restarts with a complete log.
+    // The preferred voter crashes before it reads the leader's TimeoutNow message, and restarts
+    // with a complete log.
     cluster.world.hosts[1].paused_until_us = cluster.world.now_us + 500_000;
     let transfer = |cluster: &mut TestCluster| {
         cluster.with_replica(0, |replica, now_ms| replica.transfer_leadership(None, now_ms))
@@ -120,8 +124,11 @@ fn a_far_site_with_a_longer_timeout_wins_only_if_it_must_and_delays_no_failover(
             let near = size / 2 + 1;
             let mut cluster = TestCluster::with_plan(size, |plan| {
                 plan.seed = seed;
-                plan.speeds =
-                    MachineSpeeds { hosts: u64::MAX << near, round_trip_us: 60_000, ..MachineSpeeds::default() };
+                plan.speeds = MachineSpeeds {
+                    hosts: u64::MAX << near,
+                    round_trip_us: 60_000,
+                    ..MachineSpeeds::default()
+                };
             });
             for host in &mut cluster.world.hosts {
                 host.timing = AdaptiveTiming::new(100, if host.id < near { 1_000 } else { 3_000 });

@@ -1,6 +1,7 @@
-//! Scenarios with outages that last longer than the timeout after which dead members are removed. No operator intervenes.
+//! Scenarios with outages that last longer than the timeout after which dead members are removed.
+//! No operator intervenes.
 
-use super::cluster::{TestCluster, DEAD_AFTER_MS};
+use super::cluster::{DEAD_AFTER_MS, TestCluster};
 use super::recovery::BACKUP_REVISION;
 use crate::plan::BootstrapMode;
 use mokv::replica::AdviceNote;
@@ -8,7 +9,8 @@ use mokv::replica::lifecycle::startup::StartRemedy;
 
 const OUTAGE_MS: u64 = DEAD_AFTER_MS + 20_000;
 
-/// Starts five voters, stops those in `zone`, and runs until the cluster has removed them. Machine 0 has no seeds.
+/// Starts five voters, stops those in `zone`, and runs until the cluster has removed them. Machine
+/// 0 has no seeds.
 fn cluster_without(zone: &[usize]) -> TestCluster {
     let mut cluster = TestCluster::new(5);
     cluster.world.hosts[0].seed_hosts = Some(Vec::new());
@@ -90,7 +92,8 @@ fn a_machine_that_was_replaced_under_its_name_stops_even_if_it_had_begun_to_rejo
         cluster.run_until("the heir votes", |cluster| cluster.voters().contains(&replacement));
         let id = cluster.id(replacement);
 
-        // Stop the replacement briefly, but not until it is declared dead. Any other server with the same name could replace a dead member.
+        // Stop the replacement briefly, but not until it is declared dead. Any other server with
+        // the same name could replace a dead member.
         cluster.stop(replacement);
         cluster.run_for(5_000);
         cluster.start(4);
@@ -132,7 +135,9 @@ fn a_scale_down_beside_a_dead_member_leaves_three_voters() {
     for at in [4, 3] {
         cluster.run_for(12_000);
         cluster.world.invariants.allow_removal(cluster.id(at));
-        cluster.with_replica(at, |replica, now_ms| replica.leave(true, now_ms)).expect("it may leave");
+        cluster
+            .with_replica(at, |replica, now_ms| replica.leave(true, now_ms))
+            .expect("it may leave");
         cluster.run_until("it has left", |cluster| !cluster.is_running(at));
     }
     assert_eq!(cluster.voters(), [0, 1, 2]);

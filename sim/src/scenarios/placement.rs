@@ -4,22 +4,26 @@ use std::assert_matches;
 
 use super::cluster::TestCluster;
 use super::recovery::BACKUP_REVISION;
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::plan::BootstrapMode;
 use crate::speeds::MachineSpeeds;
 use mokv::replica::lifecycle::startup::StartRemedy;
-use mokv::replica::{ServerRole, ClusterWaitReason};
+use mokv::replica::{ClusterWaitReason, ServerRole};
 use mokv::types::ELECTION_TIMEOUT_MS;
 
-/// Returns a cluster of three voters that has key 0, plus two non-voters at a distance of `round_trip_ms`. Every server has all five as seeds.
+/// Returns a cluster of three voters that has key 0, plus two non-voters at a distance of
+/// `round_trip_ms`. Every server has all five as seeds.
 fn regions(round_trip_ms: u64) -> TestCluster {
     let mut cluster = TestCluster::with_plan(3, |plan| {
         plan.bootstrap_mode = BootstrapMode::Together;
         plan.non_voters = 2;
         plan.append_bytes = 1 << 20;
         plan.appends = 256;
-        plan.speeds =
-            MachineSpeeds { hosts: 0b11000, round_trip_us: 1_000 * round_trip_ms, ..MachineSpeeds::default() };
+        plan.speeds = MachineSpeeds {
+            hosts: 0b11000,
+            round_trip_us: 1_000 * round_trip_ms,
+            ..MachineSpeeds::default()
+        };
     });
     (0..5).for_each(|at| _ = cluster.await_serving_revision(at));
     cluster.write(3, 0);
@@ -27,7 +31,8 @@ fn regions(round_trip_ms: u64) -> TestCluster {
     cluster
 }
 
-/// Returns a cluster of three voters. The last one has the highest leader priority, but is not the leader yet.
+/// Returns a cluster of three voters. The last one has the highest leader priority, but is not the
+/// leader yet.
 fn with_preferred_leader() -> TestCluster {
     let mut cluster = TestCluster::new(3);
     cluster.world.hosts[2].leader_priority = 1;
@@ -47,7 +52,10 @@ fn distant_non_voters_serve_and_lengthen_only_their_own_timeouts() {
         assert_eq!(cluster.replica(0).timing().reply_ms(), ELECTION_TIMEOUT_MS);
         assert!(cluster.replica(4).timing().reply_ms() > 2 * round_trip_ms);
 
-        for (call, trips) in [(ClientCall::StaleGet { key: WorkloadKey(0) }, 0), (ClientCall::Get { key: WorkloadKey(0) }, 1)] {
+        for (call, trips) in [
+            (ClientCall::StaleGet { key: WorkloadKey(0) }, 0),
+            (ClientCall::Get { key: WorkloadKey(0) }, 1),
+        ] {
             let began_us = cluster.world.now_us;
             let read = cluster.invoke(4, call);
             assert_matches!(cluster.await_result(read), CallResult::Read(Some(_)));

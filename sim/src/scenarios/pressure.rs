@@ -11,7 +11,8 @@ use mokv::service::{Error, OverloadCause, Request};
 
 const DEADLINE_MS: u64 = 2_000;
 const VALUE_BYTES: usize = 8_000;
-/// The bandwidth of the links, chosen so that the cluster commits [`CAPACITY`] values of `VALUE_BYTES` per second.
+/// The bandwidth of the links, chosen so that the cluster commits [`CAPACITY`] values of
+/// `VALUE_BYTES` per second.
 const MBITS: u64 = 650;
 const CAPACITY: u64 = 100;
 
@@ -79,7 +80,8 @@ fn a_bulk_load_is_served_whole_and_does_not_delay_another_client() {
 #[test]
 fn a_stall_of_all_disks_stops_no_read_in_whatever_order_it_begins_and_ends() {
     for (first, has_writes) in [(0, true), (1, true), (0, false)] {
-        let mut cluster = TestCluster::with_plan(3, |plan| plan.retained_log_bytes = 1 << 20).settle();
+        let mut cluster =
+            TestCluster::with_plan(3, |plan| plan.retained_log_bytes = 1 << 20).settle();
         cluster.write(0, 0);
         cluster.run_for(1_000);
         let leader = cluster.leader();

@@ -1,7 +1,7 @@
 //! Scenarios with linearizable reads at a deposed leader, and with serializable reads at followers.
 
 use super::cluster::TestCluster;
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use mokv::proto::etcdserverpb::RangeRequest;
 use mokv::replica::ServerRole;
 use mokv::service::Request;
@@ -9,7 +9,10 @@ use mokv::types::Revision;
 
 /// Checks that a minority serves no stale read.
 ///
-/// In a cluster of five, the old leader and one follower stop receiving messages from `blocked_count` of the other servers, including the next leader. That leader then overwrites a key. `reader` picks the old leader or its follower, and a read there must not return the old value.
+/// In a cluster of five, the old leader and one follower stop receiving messages from
+/// `blocked_count` of the other servers, including the next leader. That leader then overwrites a
+/// key. `reader` picks the old leader or its follower, and a read there must not return the old
+/// value.
 fn read_in_a_minority(blocked_count: usize, reader: fn(usize, usize) -> usize) {
     let mut cluster = TestCluster::settled(5);
     let old = cluster.leader();
@@ -22,7 +25,8 @@ fn read_in_a_minority(blocked_count: usize, reader: fn(usize, usize) -> usize) {
         cluster.world.network.block((*from, old));
         cluster.world.network.block((*from, follower));
     }
-    // Transfer the leadership instead of waiting for an election timeout. By then the old leader would have stepped down too.
+    // Transfer the leadership instead of waiting for an election timeout. By then the old leader
+    // would have stepped down too.
     cluster.transfer(old, new);
     let revision = cluster.write(new, 0);
     assert_eq!(cluster.replica(old).status().role, ServerRole::Leader);
@@ -30,7 +34,9 @@ fn read_in_a_minority(blocked_count: usize, reader: fn(usize, usize) -> usize) {
     let read = cluster.invoke(reader(old, follower), ClientCall::Get { key: WorkloadKey(0) });
     cluster.run_for(50);
     cluster.world.network.heal();
-    let CallResult::Read(Some((_, found))) = cluster.await_result(read) else { panic!("it is not read") };
+    let CallResult::Read(Some((_, found))) = cluster.await_result(read) else {
+        panic!("it is not read")
+    };
     assert_eq!(found, revision, "the read has missed an acknowledged write");
 }
 
@@ -58,7 +64,8 @@ fn a_leader_without_contact_to_a_majority_steps_down() {
     assert_ne!(cluster.replica(leader).status().role, ServerRole::Leader, "it still leads");
 }
 
-/// Makes 20 writes in a row, and returns how many of them some follower had not applied one round trip after the response.
+/// Makes 20 writes in a row, and returns how many of them some follower had not applied one round
+/// trip after the response.
 fn late_writes(cluster: &mut TestCluster) -> usize {
     let leader = cluster.leader();
     let mut late = 0;
@@ -72,7 +79,8 @@ fn late_writes(cluster: &mut TestCluster) -> usize {
 }
 
 impl TestCluster {
-    /// Writes a key, and returns its revision as soon as the response arrives, without letting more simulated time pass.
+    /// Writes a key, and returns its revision as soon as the response arrives, without letting more
+    /// simulated time pass.
     fn write_at_once(&mut self, at: usize) -> Revision {
         let request = self.set(at, 0);
         self.step_until(|cluster| !cluster.world.workload.is_open(request));

@@ -1,13 +1,14 @@
-//! Disaster recovery scenarios, in which an operator restores backups, forces new clusters, and wipes or copies data directories.
+//! Disaster recovery scenarios, in which an operator restores backups, forces new clusters, and
+//! wipes or copies data directories.
 
 use std::assert_matches;
 
 use super::cluster::TestCluster;
-use crate::disk::{StartupCrash, DiskCorruptionKind};
+use crate::disk::{DiskCorruptionKind, StartupCrash};
 use crate::history::CallResult;
 use crate::invariants::Seen;
 use crate::operator::SimOperator;
-use crate::plan::{FaultKind, BootstrapMode};
+use crate::plan::{BootstrapMode, FaultKind};
 use crate::world::{SimBackup, SimRestore};
 use mokv::replica::ClusterWaitReason;
 use mokv::replica::lifecycle::startup::StartRemedy;
@@ -16,13 +17,16 @@ use mokv::types::{Configuration, Revision};
 pub(super) const ALL: [usize; 3] = [0, 1, 2];
 
 impl TestCluster {
-    /// Returns a cluster in which each member has key 0, at revision 2. With `BootstrapMode::Majority`, the members keep their files in etcd's `member` subdirectory, and new members are added through etcd's member API.
+    /// Returns a cluster in which each member has key 0, at revision 2. With
+    /// `BootstrapMode::Majority`, the members keep their files in etcd's `member` subdirectory, and
+    /// new members are added through etcd's member API.
     pub(super) fn with_key(size: usize, bootstrap: BootstrapMode, seed: u64) -> TestCluster {
         let mut cluster = TestCluster::with_plan(size, |plan| {
             plan.bootstrap_mode = bootstrap;
             plan.segment_bytes = 32 << 10;
             plan.seed = seed;
-            // The simulated tool that manages the members runs only if the plan has a fault, so add one. The nemesis stays off.
+            // The simulated tool that manages the members runs only if the plan has a fault, so add
+            // one. The nemesis stays off.
             plan.faults.extend((size > 1 && plan.is_managed()).then_some(FaultKind::Skew));
         })
         .settle();
@@ -32,7 +36,8 @@ impl TestCluster {
         cluster
     }
 
-    /// Takes a backup, overwrites key 0 so that the live data differs from it, and stops all members.
+    /// Takes a backup, overwrites key 0 so that the live data differs from it, and stops all
+    /// members.
     pub(super) fn back_up_and_overwrite(&mut self) -> SimBackup {
         let backup = self.world.save_backup(0).expect("it has data");
         self.write(0, 0);
@@ -40,7 +45,8 @@ impl TestCluster {
         backup
     }
 
-    /// Returns a cluster of one stopped member, as release 0.3.0 left it, whose `member` subdirectory also holds a restore of earlier data.
+    /// Returns a cluster of one stopped member, as release 0.3.0 left it, whose `member`
+    /// subdirectory also holds a restore of earlier data.
     fn beside_restore(was_downgraded: bool, is_restore_older: bool) -> TestCluster {
         let mut cluster = TestCluster::with_key(1, BootstrapMode::Together, 0);
         let backup = cluster.back_up_and_overwrite();
@@ -102,7 +108,10 @@ fn old_members_are_fenced_by_a_forced_member_and_resume_without_it() {
     cluster.force(0);
     assert_eq!(cluster.await_serving_revision(0), BACKUP_REVISION);
     (1..3).for_each(|at| cluster.spawn(at));
-    assert_eq!([1, 2].map(|at| cluster.await_start_error(at)), [const { StartRemedy::RejoinOrResume }; 2]);
+    assert_eq!(
+        [1, 2].map(|at| cluster.await_start_error(at)),
+        [const { StartRemedy::RejoinOrResume }; 2]
+    );
 
     cluster.stop(0);
     for at in 1..3 {
@@ -196,7 +205,11 @@ fn empty_replacements_from_before_a_force_join_it() {
         }
         cluster.run_for(12_000);
         cluster.force(0);
-        assert_eq!(ALL.map(|at| cluster.await_serving_revision(at)), [BACKUP_REVISION; 3], "{bootstrap:?}");
+        assert_eq!(
+            ALL.map(|at| cluster.await_serving_revision(at)),
+            [BACKUP_REVISION; 3],
+            "{bootstrap:?}"
+        );
     }
 }
 
@@ -207,11 +220,16 @@ fn each_restore_of_etcdutl_is_used_once_also_of_the_same_backup() {
         let backup = cluster.back_up_and_overwrite();
         for _ in 0..2 {
             let restore = cluster.world.prepare_restore(backup.clone(), &ALL);
-            // The old servers run once more, after etcdutl has written the restored files elsewhere but before those are moved into place.
+            // The old servers run once more, after etcdutl has written the restored files elsewhere
+            // but before those are moved into place.
             ALL.into_iter().for_each(|at| cluster.start(at));
             ALL.into_iter().for_each(|at| cluster.stop(at));
             cluster.restore_all(&restore);
-            assert_eq!(ALL.map(|at| cluster.await_serving_revision(at)), [BACKUP_REVISION; 3], "{bootstrap:?}");
+            assert_eq!(
+                ALL.map(|at| cluster.await_serving_revision(at)),
+                [BACKUP_REVISION; 3],
+                "{bootstrap:?}"
+            );
             let later = cluster.write(0, 0);
             ALL.into_iter().for_each(|at| cluster.restart(at));
             assert_eq!(cluster.await_serving_revision(1), Some(later));
@@ -253,9 +271,17 @@ fn a_second_restore_of_a_backup_does_not_join_the_cluster_of_the_first() {
             cluster.spawn(at);
             cluster.run_for(8_000);
             let waiting = cluster.replica(at).wait_reason();
-            assert_eq!(matches!(waiting, Some(ClusterWaitReason::RestoredAgain(_))), at == 0, "{waiting:?}");
+            assert_eq!(
+                matches!(waiting, Some(ClusterWaitReason::RestoredAgain(_))),
+                at == 0,
+                "{waiting:?}"
+            );
         }
-        assert_eq!(ALL.map(|at| cluster.await_serving_revision(at)), [BACKUP_REVISION; 3], "{bootstrap:?}");
+        assert_eq!(
+            ALL.map(|at| cluster.await_serving_revision(at)),
+            [BACKUP_REVISION; 3],
+            "{bootstrap:?}"
+        );
     }
 }
 
@@ -277,7 +303,11 @@ fn other_copies_join_a_forced_one_whenever_they_start() {
         assert_eq!(cluster.await_serving_revision(0), BACKUP_REVISION);
         let later = cluster.write(0, 0);
         cluster.restart(0);
-        assert_eq!(ALL.map(|at| cluster.await_serving_revision(at)), [Some(later); 3], "{bootstrap:?} {delay_ms}");
+        assert_eq!(
+            ALL.map(|at| cluster.await_serving_revision(at)),
+            [Some(later); 3],
+            "{bootstrap:?} {delay_ms}"
+        );
     }
 }
 
@@ -300,8 +330,13 @@ fn of_members_that_are_forced_together_the_one_with_the_latest_log_goes_on() {
 
 #[test]
 fn a_restore_that_an_earlier_release_has_ignored_replaces_nothing_after_any_crash() {
-    let crashes = (0..)
-        .flat_map(|ops| [false, true].map(|is_torn| StartupCrash { ops_before_crash: ops, is_torn, loses_power: is_torn }));
+    let crashes = (0..).flat_map(|ops| {
+        [false, true].map(|is_torn| StartupCrash {
+            ops_before_crash: ops,
+            is_torn,
+            loses_power: is_torn,
+        })
+    });
     let strikes = |crash: &StartupCrash| {
         let mut cluster = TestCluster::beside_restore(false, true);
         let host = &mut cluster.world.hosts[0];
@@ -311,7 +346,8 @@ fn a_restore_that_an_earlier_release_has_ignored_replaces_nothing_after_any_cras
         cluster.spawn(0);
         assert!(cluster.await_serving_revision(0) > BACKUP_REVISION, "{crash:?}");
         cluster.stop(0);
-        // Simulate a copy of the directory: the file times change, so the restore no longer looks older than the member's data.
+        // Simulate a copy of the directory: the file times change, so the restore no longer looks
+        // older than the member's data.
         let disk = &mut cluster.world.hosts[0].disk;
         disk.has_ignored_restore = false;
         disk.planned_crash = None;

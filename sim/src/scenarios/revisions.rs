@@ -1,4 +1,5 @@
-//! Scenarios which check that no revision is used twice when a cluster goes through several restores or forced recoveries.
+//! Scenarios which check that no revision is used twice when a cluster goes through several
+//! restores or forced recoveries.
 
 use super::cluster::TestCluster;
 use super::recovery::{ALL, BACKUP_REVISION};
@@ -64,7 +65,8 @@ fn each_survivor_of_one_cluster_continues_above_the_one_before() {
     cluster.world.is_replacing_cluster = true;
     ALL.into_iter().for_each(|at| cluster.stop(at));
 
-    // Force a new cluster from each old member in sequence. Each new cluster is lost before the next member starts.
+    // Force a new cluster from each old member in sequence. Each new cluster is lost before the
+    // next member starts.
     let mut revisions = vec![Revision(2)];
     for (at, is_by_command) in [(0, false), (1, true), (2, false)] {
         if is_by_command {

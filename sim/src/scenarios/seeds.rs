@@ -1,4 +1,5 @@
-//! Scenarios for discovery through seed servers: a single seed, stale seeds, differently spelled addresses, and a `bootstrap` setting that was left on.
+//! Scenarios for discovery through seed servers: a single seed, stale seeds, differently spelled
+//! addresses, and a `bootstrap` setting that was left on.
 
 use super::cluster::TestCluster;
 use super::recovery::{ALL, BACKUP_REVISION};
@@ -12,7 +13,8 @@ fn unattended(size: usize, bootstrap: BootstrapMode) -> TestCluster {
     cluster
 }
 
-/// Returns a cluster whose first member has the `bootstrap` setting. Every other member has only the previous one as its seed.
+/// Returns a cluster whose first member has the `bootstrap` setting. Every other member has only
+/// the previous one as its seed.
 fn chain(size: usize) -> TestCluster {
     let mut cluster = unattended(size, BootstrapMode::One);
     for host in &mut cluster.world.hosts {
@@ -38,7 +40,10 @@ fn a_removed_first_member_with_an_empty_disk_does_not_bootstrap_and_joins_with_a
         cluster.run_for(700);
         cluster.start(0);
         cluster.run_for(4_000);
-        assert_eq!(cluster.replica(0).wait_reason(), Some(&ClusterWaitReason::SeedOfCluster("n2".to_owned())));
+        assert_eq!(
+            cluster.replica(0).wait_reason(),
+            Some(&ClusterWaitReason::SeedOfCluster("n2".to_owned()))
+        );
     }
 
     cluster.world.hosts[0].seed_hosts = Some(vec![1]);
@@ -98,7 +103,10 @@ fn a_stale_seed_that_responds_first_gets_no_joiner() {
         cluster.start(new);
         cluster.run_for(10_000);
         match own {
-            "" => assert_eq!(cluster.replica(new).wait_reason(), Some(&ClusterWaitReason::SeveralClusters)),
+            "" => assert_eq!(
+                cluster.replica(new).wait_reason(),
+                Some(&ClusterWaitReason::SeveralClusters)
+            ),
             _ => assert_eq!(cluster.await_serving_revision(new), BACKUP_REVISION),
         }
     }

@@ -1,10 +1,11 @@
-//! Scenarios for the client service: writes, ranges, watches and leases that must succeed, or end at the right time.
+//! Scenarios for the client service: writes, ranges, watches and leases that must succeed, or end
+//! at the right time.
 
 use std::assert_matches;
 
 use super::cluster::TestCluster;
-use crate::history::{ClientCall, CallResult};
-use crate::rpc::{ReadSpeed, CallEvent, SimCall};
+use crate::history::{CallResult, ClientCall};
+use crate::rpc::{CallEvent, ReadSpeed, SimCall};
 use crate::server::ProcessInput;
 use crate::values::decode;
 use crate::workload::SimRequestId;
@@ -42,12 +43,14 @@ pub(super) fn watch(
     stream
 }
 
-/// Sends a write to each server every millisecond while `hand_over` changes the leader, and checks that no write fails.
+/// Sends a write to each server every millisecond while `hand_over` changes the leader, and checks
+/// that no write fails.
 fn assert_no_write_fails(hand_over: fn(&mut TestCluster, usize)) {
     for seed in 0..8 {
         let mut cluster =
             TestCluster::with_plan(3, |plan| (plan.seed, plan.appends) = (seed, 256)).settle();
-        // Wait until all peer links are up. Writes that are in flight while a link is established get an unknown outcome.
+        // Wait until all peer links are up. Writes that are in flight while a link is established
+        // get an unknown outcome.
         cluster.run_for(1_000);
         let leader = cluster.leader();
         let mut writes = Vec::new();
@@ -77,7 +80,9 @@ fn draining_the_leader_under_load_fails_no_write() {
 
 #[test]
 fn a_transfer_under_load_fails_no_write() {
-    assert_no_write_fails(|cluster, leader| cluster.world.send_input(leader, ProcessInput::Transfer));
+    assert_no_write_fails(|cluster, leader| {
+        cluster.world.send_input(leader, ProcessInput::Transfer)
+    });
 }
 
 #[test]
@@ -85,7 +90,8 @@ fn a_stalled_reader_does_not_block_other_calls() {
     let mut cluster = TestCluster::with_plan(1, |plan| plan.part_bytes = 256).settle();
     cluster.call(0, put("large", 4 << 10));
     let get = || Request::Range(pb::RangeRequest { key: "large".into(), ..Default::default() });
-    let stalled = cluster.world.open(0, SimCall { read_speed: ReadSpeed::Stalled, ..SimCall::new(0, get()) });
+    let stalled =
+        cluster.world.open(0, SimCall { read_speed: ReadSpeed::Stalled, ..SimCall::new(0, get()) });
     cluster.run_for(10_000);
     assert_eq!(cluster.world.sessions.scripted[&stalled].len(), 1, "no call needs its budget yet");
     cluster.call(0, get());
@@ -97,8 +103,9 @@ fn a_write_whose_response_is_dropped_is_not_reported_as_rejected() {
     let mut cluster = TestCluster::with_plan(1, |plan| plan.part_bytes = 256).settle();
     cluster.call(0, put("large", 4 << 10));
     let swap = pb::PutRequest { key: "large".into(), prev_kv: true, ..Default::default() };
-    let stalled =
-        cluster.world.open(0, SimCall { read_speed: ReadSpeed::Stalled, ..SimCall::new(0, Request::Put(swap)) });
+    let stalled = cluster
+        .world
+        .open(0, SimCall { read_speed: ReadSpeed::Stalled, ..SimCall::new(0, Request::Put(swap)) });
     cluster.run_for(10_000);
     cluster.call(0, put("large", 4 << 10));
     cluster.call(0, Request::Range(pb::RangeRequest { key: "large".into(), ..Default::default() }));
@@ -108,16 +115,19 @@ fn a_write_whose_response_is_dropped_is_not_reported_as_rejected() {
 #[test]
 fn a_streamed_range_has_the_versions_that_are_compacted_while_it_is_read() {
     let mut cluster =
-        TestCluster::with_plan(1, |plan| (plan.part_bytes, plan.history_ms) = (256, 600_000)).settle();
+        TestCluster::with_plan(1, |plan| (plan.part_bytes, plan.history_ms) = (256, 600_000))
+            .settle();
     (0..40).for_each(|number| cluster.call(0, put(&format!("a{number:02}"), 256)));
     cluster.call(0, put("beyond the range", 1));
 
-    // Each key fills a page. The call is recorded in the history, so the invariants compare its response with the model.
+    // Each key fills a page. The call is recorded in the history, so the invariants compare its
+    // response with the model.
     let range = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
     let rpc = SimCall::new(0, Request::RangeStream(range));
     let rpc = SimCall { read_speed: ReadSpeed::Slow, history_call: Some(ClientCall::Range), ..rpc };
     let client = cluster.world.workload.add_client();
-    let request = cluster.world.workload.send(client, ClientCall::Range, 0, cluster.world.now_us).request;
+    let request =
+        cluster.world.workload.send(client, ClientCall::Range, 0, cluster.world.now_us).request;
     let read = cluster.world.workload.operation(request).expect("it was just sent");
     cluster.world.send_input(0, ProcessInput::Open(request, Box::new(rpc)));
     cluster.run_for(50);
@@ -134,8 +144,9 @@ fn a_streamed_range_has_the_versions_that_are_compacted_while_it_is_read() {
 fn writes_wait_for_memory() {
     let mut cluster = TestCluster::with_plan(3, |plan| plan.max_memory_bytes = 256 << 10).settle();
     // Together these writes exceed the memory limit, so some must wait for a compaction.
-    let writes: Vec<_> =
-        (0..36).map(|at| cluster.world.open(at % 3, SimCall::new(0, put("large", 8 << 10)))).collect();
+    let writes: Vec<_> = (0..36)
+        .map(|at| cluster.world.open(at % 3, SimCall::new(0, put("large", 8 << 10))))
+        .collect();
     for write in writes {
         cluster.await_call(write).expect("the write gets its turn");
     }
@@ -166,15 +177,18 @@ fn slow_watchers_on_either_executor_get_every_event() {
         plan.part_bytes = 2 << 10;
         plan.history_ms = 600_000;
         plan.snapshot_log_bytes = 8 << 20;
-        // Use an odd seed. With an even one, frequent progress notifications would recall every offloaded stream from its worker.
+        // Use an odd seed. With an even one, frequent progress notifications would recall every
+        // offloaded stream from its worker.
         plan.seed = 1;
     })
     .settle();
     // Turn off `copies_values`, because such a stream is never offloaded to a worker.
-    let change = |rpc: &mut SimCall| (rpc.read_speed, rpc.head.copies_values) = (ReadSpeed::Slow, false);
+    let change =
+        |rpc: &mut SimCall| (rpc.read_speed, rpc.head.copies_values) = (ReadSpeed::Slow, false);
     let slow = |_| watch(&mut cluster, 0, "busy", change);
     let streams: Vec<_> = (0..8).map(slow).collect();
-    // The single writes get the streams offloaded to a worker, and the burst then fills their queues.
+    // The single writes get the streams offloaded to a worker, and the burst then fills their
+    // queues.
     for burst in [1, 1, 1, 97].repeat(4) {
         let open = |_| cluster.world.open(0, SimCall::new(0, put("busy", 100)));
         for write in Vec::from_iter((0..burst).map(open)) {
@@ -185,7 +199,9 @@ fn slow_watchers_on_either_executor_get_every_event() {
     cluster.world.sessions.phase = SessionPhase::Settling;
     cluster.run_for(10_000);
     let events = |reply: &CallEvent| match reply {
-        CallEvent::Message(message) => decode(message).map_or(0, |it: WatchResponse| it.events.len()),
+        CallEvent::Message(message) => {
+            decode(message).map_or(0, |it: WatchResponse| it.events.len())
+        }
         _ => 0,
     };
     for stream in streams {
@@ -235,7 +251,9 @@ fn a_new_leader_neither_restarts_a_ttl_nor_ends_it_at_once() {
     cluster.stop(cluster.leader());
     cluster.run_until("another leads", |cluster| cluster.world.leader().is_some());
     let elected_us = cluster.world.now_us;
-    cluster.run_until("the lease expires", |cluster| cluster.world.invariants.model().leases.is_empty());
+    cluster.run_until("the lease expires", |cluster| {
+        cluster.world.invariants.model().leases.is_empty()
+    });
     let after_ms = (cluster.world.now_us - elected_us) / 1_000;
     assert!((1_900..2_200).contains(&after_ms), "it expires {after_ms} ms after the election");
 }
@@ -255,5 +273,7 @@ fn leases_expire_under_a_leader_whose_earlier_tick_was_lost() {
     cluster.cut_off(old, false);
     cluster.transfer(new, old);
     cluster.call(old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 2, ttl: 2 }));
-    cluster.run_until("the lease expires", |cluster| cluster.world.invariants.model().leases.is_empty());
+    cluster.run_until("the lease expires", |cluster| {
+        cluster.world.invariants.model().leases.is_empty()
+    });
 }

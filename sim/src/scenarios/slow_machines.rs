@@ -1,14 +1,16 @@
-//! Scenarios with slow disks, links and processors, which check that elections and timeouts adapt to them.
+//! Scenarios with slow disks, links and processors, which check that elections and timeouts adapt
+//! to them.
 
 use std::assert_matches;
 
 use super::cluster::TestCluster;
-use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::plan::BootstrapMode;
 use crate::speeds::MachineSpeeds;
 use crate::world::SessionPhase;
 
-const SLOW_DISKS: MachineSpeeds = MachineSpeeds { round_trip_us: 0, mbits: 0, core_parts: 0, ..MachineSpeeds::SLOWEST };
+const SLOW_DISKS: MachineSpeeds =
+    MachineSpeeds { round_trip_us: 0, mbits: 0, core_parts: 0, ..MachineSpeeds::SLOWEST };
 const THIN_LINKS: MachineSpeeds =
     MachineSpeeds { flush_us: 0, round_trip_us: 0, core_parts: 0, ..MachineSpeeds::SLOWEST };
 
@@ -29,9 +31,12 @@ fn term(cluster: &TestCluster) -> u64 {
 
 #[test]
 fn the_slowest_machines_form_a_cluster_keep_their_leader_and_replace_it_in_one_election() {
-    for (size, speeds) in
-        [(1, MachineSpeeds::SLOWEST), (3, MachineSpeeds::SLOWEST), (5, MachineSpeeds::SLOWEST), (3, SLOW_DISKS)]
-    {
+    for (size, speeds) in [
+        (1, MachineSpeeds::SLOWEST),
+        (3, MachineSpeeds::SLOWEST),
+        (5, MachineSpeeds::SLOWEST),
+        (3, SLOW_DISKS),
+    ] {
         let mut cluster = settled(size, speeds);
         let leader = cluster.leader();
         let before = term(&cluster);
@@ -111,7 +116,8 @@ fn writes_resume_at_once_after_the_death_of_the_leader() {
         cluster.run_for(1_000);
         let leader = cluster.leader();
         let follower = cluster.followers()[0];
-        // Close the sessions first. While they are active, the simulator may leave the connections of a killed process open, and the followers would notice its death only by a timeout.
+        // Close the sessions first. While they are active, the simulator may leave the connections
+        // of a killed process open, and the followers would notice its death only by a timeout.
         cluster.world.sessions.phase = SessionPhase::Closed;
         cluster.world.kill(leader);
         let write = cluster.set(follower, 0);
@@ -205,7 +211,7 @@ fn calls_outlast_an_election_on_disks_that_were_fast() {
 
 #[test]
 fn a_proposal_of_an_earlier_term_is_not_applied() {
-    use mokv::replica::{PeerMessage, ForwardedProposal};
+    use mokv::replica::{ForwardedProposal, PeerMessage};
     use mokv::types::{Command, EntryBuilder, EntryKind};
     let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
@@ -215,7 +221,8 @@ fn a_proposal_of_an_earlier_term_is_not_applied() {
         let mut body = Default::default();
         batch.push(&Command::Set { key: "late".into(), value: "".into() });
         let commands = batch.body().to_vec().into();
-        PeerMessage::Propose(ForwardedProposal { term, origin: 1, number, commands }).encode(&mut body);
+        PeerMessage::Propose(ForwardedProposal { term, origin: 1, number, commands })
+            .encode(&mut body);
         let from = cluster.id((leader + 1) % 3);
         cluster.with_replica(leader, |replica, now_ms| {
             replica.input(mokv::replica::ReplicaInput::Message(from, body.freeze()), now_ms)

@@ -1,4 +1,5 @@
-//! Scenarios in which servers take, send and recover snapshots. The logs are kept short, so that snapshots are frequent.
+//! Scenarios in which servers take, send and recover snapshots. The logs are kept short, so that
+//! snapshots are frequent.
 
 use std::assert_matches;
 
@@ -27,7 +28,8 @@ fn a_snapshot_replaces_the_entries_of_an_earlier_leader() {
     let mut cluster = with_short_logs(3);
     let old = cluster.leader();
     cluster.cut_off(old, true);
-    // The leader already has two uncommitted entries by then, so it proposes the third and the fourth batch only when they are 100 ms old.
+    // The leader already has two uncommitted entries by then, so it proposes the third and the
+    // fourth batch only when they are 100 ms old.
     for pause_ms in [2, 2, 101, 101, 2] {
         cluster.set(old, 0);
         cluster.run_for(pause_ms);
@@ -57,7 +59,8 @@ fn the_files_of_all_members_shrink_with_the_store() {
         plan.history_ms = 0;
     })
     .settle();
-    let file_bytes = |cluster: &TestCluster, at| cluster.replica(at).storage().disk_usage().total_bytes;
+    let file_bytes =
+        |cluster: &TestCluster, at| cluster.replica(at).storage().disk_usage().total_bytes;
     let write_all = |cluster: &mut TestCluster, value_bytes| {
         cluster.world.workload.set_value_bytes(value_bytes);
         (0..200).for_each(|key| _ = cluster.write(0, key));
@@ -95,7 +98,8 @@ fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
     let snapshot = |cluster: &TestCluster| cluster.replica(0).status().snapshot_index;
     cluster.run_for(1_000);
     let before = snapshot(&cluster);
-    // Applying this write starts a snapshot. The machine then stalls during the snapshot's first disk operation.
+    // Applying this write starts a snapshot. The machine then stalls during the snapshot's first
+    // disk operation.
     cluster.set(0, 0);
     while cluster.replica(0).store().is_empty() {
         cluster.world.run_for(10).expect("all invariants hold");
@@ -107,7 +111,8 @@ fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
     assert!(snapshot(&cluster) > before, "the snapshot still pauses");
 }
 
-/// Runs until the server at `at` has recovered its store, and returns the first summary of that store which it reports.
+/// Runs until the server at `at` has recovered its store, and returns the first summary of that
+/// store which it reports.
 fn first_contents(cluster: &mut TestCluster, at: usize) -> StoreSummary {
     for _ in 0..100_000 {
         if let Some(contents) = cluster.replica(at).status().store_summary {
@@ -126,8 +131,9 @@ fn a_server_reports_no_contents_while_it_recovers_them() {
     let written = cluster.write(follower, 0);
     cluster.cut_off(follower, true);
     cluster.run_for(2_000);
-    let revision =
-        |cluster: &TestCluster| cluster.replica(follower).status().store_summary.map(|it| it.revision);
+    let revision = |cluster: &TestCluster| {
+        cluster.replica(follower).status().store_summary.map(|it| it.revision)
+    };
     assert_eq!(revision(&cluster), Some(written), "it needs no leader once it has caught up");
     cluster.restart(follower);
     cluster.run_for(2_000);
@@ -149,7 +155,8 @@ fn a_server_reports_no_contents_while_it_recovers_them() {
     panic!("it reported its contents throughout");
 }
 
-/// Returns a cluster with 200 kB of values, and a follower that has received a part of its snapshot.
+/// Returns a cluster with 200 kB of values, and a follower that has received a part of its
+/// snapshot.
 fn in_transfer() -> (TestCluster, usize) {
     let mut cluster = TestCluster::with_plan(3, |plan| {
         plan.snapshot_log_bytes = 8 << 10;

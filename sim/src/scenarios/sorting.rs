@@ -1,4 +1,5 @@
-//! Scenarios in which a member recovers so many keys in scattered order that it skips updating its sorted index, and sorts all keys at the end.
+//! Scenarios in which a member recovers so many keys in scattered order that it skips updating its
+//! sorted index, and sorts all keys at the end.
 
 use super::cluster::TestCluster;
 use crate::rpc::SimCall;
@@ -8,7 +9,8 @@ use mokv::service::Request;
 
 const KEYS: u32 = 3_000;
 const WRITERS: u32 = 20;
-/// The log size after which a server takes a snapshot. It is chosen so that the last snapshot has most of the keys, in several pages.
+/// The log size after which a server takes a snapshot. It is chosen so that the last snapshot has
+/// most of the keys, in several pages.
 const LOG_BYTES: u64 = 256 << 10;
 
 /// Starts servers that keep their history, and take a snapshot after every `log_bytes` of log.
@@ -20,7 +22,8 @@ fn settled(size: usize, log_bytes: u64) -> TestCluster {
         plan.chunk_bytes = 32 << 10;
         plan.history_ms = 600_000;
         plan.dead_after_ms = 0;
-        // Use no shards, because the simulator's check of a shard reads the sorted index, which these tests leave incomplete for a while.
+        // Use no shards, because the simulator's check of a shard reads the sorted index, which
+        // these tests leave incomplete for a while.
         plan.executors = 1;
     });
     cluster.settle()
@@ -41,7 +44,8 @@ impl TestCluster {
         }
     }
 
-    /// Runs until the server at `at` has rebuilt its sorted index and has caught up. Checks that the sort took several steps, and that no read was admitted before it ended.
+    /// Runs until the server at `at` has rebuilt its sorted index and has caught up. Checks that
+    /// the sort took several steps, and that no read was admitted before it ended.
     fn await_sort(&mut self, at: usize) {
         self.step_until(|cluster| cluster.replica(at).store().is_sorting());
         let began_us = self.world.now_us;

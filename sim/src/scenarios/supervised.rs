@@ -1,4 +1,5 @@
-//! Recovery scenarios without an operator: a supervisor such as systemd restarts the servers, always with the same flags.
+//! Recovery scenarios without an operator: a supervisor such as systemd restarts the servers,
+//! always with the same flags.
 
 use std::assert_matches;
 
@@ -8,8 +9,8 @@ use crate::invariants::Seen;
 use crate::plan::BootstrapMode;
 use crate::server::ProcessInput;
 use mokv::replica::lifecycle::startup::StartRemedy;
-use mokv::replica::{AdviceNote, ForeignMember, ClusterWaitReason};
-use mokv::types::{MemberChangeKind, MemberChange};
+use mokv::replica::{AdviceNote, ClusterWaitReason, ForeignMember};
+use mokv::types::{MemberChange, MemberChangeKind};
 
 /// Returns a cluster of three members that are configured with etcd's flags, and all have key 0.
 fn supervised() -> TestCluster {
@@ -19,12 +20,16 @@ fn supervised() -> TestCluster {
     cluster
 }
 
-/// Returns a cluster of three whose last two members were wiped and restarted. They have discovered the first member, which has no leader.
+/// Returns a cluster of three whose last two members were wiped and restarted. They have discovered
+/// the first member, which has no leader.
 fn with_one_survivor() -> TestCluster {
     let mut cluster = supervised();
     wipe_and_start(&mut cluster, &[1, 2]);
     cluster.run_for(4_000);
-    assert_eq!(cluster.replica(1).wait_reason(), Some(&ClusterWaitReason::Leaderless("n1".to_owned())));
+    assert_eq!(
+        cluster.replica(1).wait_reason(),
+        Some(&ClusterWaitReason::Leaderless("n1".to_owned()))
+    );
     cluster
 }
 
@@ -35,7 +40,9 @@ fn wipe_and_start(cluster: &mut TestCluster, machines: &[usize]) {
 }
 
 fn until_note(cluster: &mut TestCluster, at: usize, note: AdviceNote) {
-    cluster.run_until("it says why", |it| it.is_running(at) && it.replica(at).advice_note() == Some(note));
+    cluster.run_until("it says why", |it| {
+        it.is_running(at) && it.replica(at).advice_note() == Some(note)
+    });
 }
 
 fn until_reports(cluster: &mut TestCluster, at: usize) {
@@ -60,7 +67,8 @@ fn a_rejected_forced_recovery_is_not_retried_and_is_reported() {
     assert_eq!(cluster.await_serving_revision(0), Some(later));
 }
 
-/// Returns four stopped members with equal logs, sorted by id. If a forced recovery is started on all of them, a later one takes precedence over an earlier one.
+/// Returns four stopped members with equal logs, sorted by id. If a forced recovery is started on
+/// all of them, a later one takes precedence over an earlier one.
 fn stopped_by_rank() -> (TestCluster, [usize; 4]) {
     let mut cluster = TestCluster::with_key(4, BootstrapMode::Together, 0);
     cluster.world.is_replacing_cluster = true;
@@ -75,7 +83,8 @@ fn stopped_by_rank() -> (TestCluster, [usize; 4]) {
 fn members_that_defer_to_a_forced_recovery_stay_members_if_it_is_rejected() {
     let (mut cluster, [unforced, second, third, best]) = stopped_by_rank();
 
-    // Partition the servers so that `best` reaches only `second` and `third`, and the three others cannot elect a leader.
+    // Partition the servers so that `best` reaches only `second` and `third`, and the three others
+    // cannot elect a leader.
     for (one, other) in [(second, third), (unforced, second), (unforced, third), (unforced, best)] {
         cluster.world.network.block((one, other));
         cluster.world.network.block((other, one));
@@ -84,7 +93,8 @@ fn members_that_defer_to_a_forced_recovery_stay_members_if_it_is_rejected() {
     cluster.force(best);
     cluster.run_for(700);
 
-    // Start a forced recovery on these two as well. `best` has then received responses from a majority that does not include itself.
+    // Start a forced recovery on these two as well. `best` has then received responses from a
+    // majority that does not include itself.
     cluster.force(second);
     cluster.force(third);
     cluster.run_for(1_000);
@@ -118,7 +128,11 @@ fn emptied_members_join_a_survivor_that_is_being_forced_unless_they_serve_alread
         cluster.force(0);
         match delay_ms {
             8_000 => assert_eq!(cluster.await_start_error(0), StartRemedy::RestartWithoutForce),
-            _ => assert_eq!(ALL.map(|at| cluster.await_serving_revision(at)), [BACKUP_REVISION; 3], "{delay_ms}"),
+            _ => assert_eq!(
+                ALL.map(|at| cluster.await_serving_revision(at)),
+                [BACKUP_REVISION; 3],
+                "{delay_ms}"
+            ),
         }
     }
 }
@@ -172,7 +186,8 @@ fn a_copy_at_another_address_dials_no_member() {
     assert!(cluster.world.peers_of(copy).is_empty() && cluster.replica(copy).gossip().is_alone());
 }
 
-/// Rehearses a recovery: starts copies of the `originals` twice, while the original cluster keeps serving. The simulator checks that no copy connects to an original.
+/// Rehearses a recovery: starts copies of the `originals` twice, while the original cluster keeps
+/// serving. The simulator checks that no copy connects to an original.
 fn rehearse(cluster: &mut TestCluster, originals: &[usize]) {
     cluster.world.invariants.is_unattended = true;
     let copies = cluster.world.clone_hosts(originals);
@@ -200,7 +215,8 @@ fn rehearse(cluster: &mut TestCluster, originals: &[usize]) {
         copies.iter().for_each(|at| cluster.world.kill(*at));
     }
 
-    // Assert this only now. An earlier failure would hide whether the simulator detects forbidden connections during the second start.
+    // Assert this only now. An earlier failure would hide whether the simulator detects forbidden
+    // connections during the second start.
     for (counts, note) in listings {
         assert_eq!(counts, [copies.len(); 2], "a copy names a real member");
         assert_eq!(note, Some(AdviceNote::IncompleteAddressList));
@@ -219,7 +235,8 @@ fn copies_that_serve_dial_no_member_after_a_restart() {
 fn copies_of_all_voters_dial_no_learner_after_a_restart() {
     let mut cluster = TestCluster::with_key(3, BootstrapMode::Together, 0);
     let learner = cluster.add();
-    let has_learner = |it: &TestCluster, at| !it.replica(at).raft().configuration().learners.is_empty();
+    let has_learner =
+        |it: &TestCluster, at| !it.replica(at).raft().configuration().learners.is_empty();
     cluster.step_until(|it| has_learner(it, it.leader()));
     cluster.stop(learner);
     cluster.run_for(500);
@@ -247,7 +264,11 @@ fn empty_servers_do_not_fence_the_member_that_they_were_to_join() {
     cluster.world.invariants.is_unattended = true;
     cluster.stop(0);
     (1..3).for_each(|_| _ = cluster.world.add_host());
-    cluster.world.hosts.iter_mut().for_each(|it| (it.initial_cluster_size, it.may_bootstrap) = (3, true));
+    cluster
+        .world
+        .hosts
+        .iter_mut()
+        .for_each(|it| (it.initial_cluster_size, it.may_bootstrap) = (3, true));
     assert_eq!(cluster.await_serving_revision(1), None);
     cluster.spawn(0);
     ALL.into_iter().for_each(|at| until_reports(&mut cluster, at));
@@ -285,7 +306,8 @@ fn an_empty_server_at_the_url_of_a_removed_member_stays_out_until_a_tool_adds_it
         cluster.run_for(500);
     }
 
-    // The server's name is unused and its initial member list has every voter, so only the leader's check can reject it.
+    // The server's name is unused and its initial member list has every voter, so only the leader's
+    // check can reject it.
     wipe_and_start(&mut cluster, &[at]);
     cluster.run_for(8_000);
     assert_matches!(cluster.replica(at).wait_reason(), Some(ClusterWaitReason::Unadmitted(_)));
@@ -318,7 +340,8 @@ fn a_joiner_stays_unknown_until_its_list_has_every_voter() {
     assert_eq!(cluster.await_serving_revision(added), BACKUP_REVISION);
 }
 
-/// Returns the cluster and an empty server that read its list of members before the first `count` voters changed their addresses.
+/// Returns the cluster and an empty server that read its list of members before the first `count`
+/// voters changed their addresses.
 fn with_moved_voters(count: usize) -> (TestCluster, usize) {
     let mut cluster = supervised();
     let added = cluster.add();
@@ -376,13 +399,19 @@ fn an_emptied_first_member_without_seeds_waits_for_its_cluster_until_it_is_resta
         cluster.run_for(3_000);
         wipe_and_start(&mut cluster, &[0]);
         cluster.run_for(20_000);
-        assert_eq!(cluster.replica(0).wait_reason(), Some(&ClusterWaitReason::ListedByCluster("n2".to_owned())));
+        assert_eq!(
+            cluster.replica(0).wait_reason(),
+            Some(&ClusterWaitReason::ListedByCluster("n2".to_owned()))
+        );
         if returns {
             cluster.spawn(2)
         } else {
             cluster.stop(1);
             cluster.run_for(60_000);
-            assert_eq!(cluster.replica(0).wait_reason(), Some(&ClusterWaitReason::ListedByCluster("n2".to_owned())));
+            assert_eq!(
+                cluster.replica(0).wait_reason(),
+                Some(&ClusterWaitReason::ListedByCluster("n2".to_owned()))
+            );
             cluster.restart(0);
         }
         assert_eq!(cluster.await_serving_revision(0), BACKUP_REVISION.filter(|_| returns));

@@ -4,14 +4,15 @@ use std::assert_matches;
 
 use super::cluster::TestCluster;
 use crate::model::StoreModel;
-use crate::plan::{FaultKind, BootstrapMode, RunPlan};
+use crate::plan::{BootstrapMode, FaultKind, RunPlan};
 use mokv::replica::{FinalizeStatus, NotReadyReason};
 use mokv::store::Store;
-use mokv::types::{Command, StoreFormat, PeerInfo, Revision};
+use mokv::types::{Command, PeerInfo, Revision, StoreFormat};
 
 const OLD: StoreFormat = crate::plan::OLD_FORMAT;
 const NEW: StoreFormat = StoreFormat::LATEST;
-/// The delay after which the leader finalizes an upgrade automatically, in the tests that enable this. It stands for one day in production.
+/// The delay after which the leader finalizes an upgrade automatically, in the tests that enable
+/// this. It stands for one day in production.
 const AUTO_FINALIZE_MS: u64 = 200_000;
 
 #[test]
@@ -49,7 +50,8 @@ fn a_rollback_is_possible_until_a_log_has_the_upgrade() {
         assert_open(&mut cluster, true);
     }
 
-    // A rollback becomes impossible as soon as the upgrade entry is in a log, even before it is committed.
+    // A rollback becomes impossible as soon as the upgrade entry is in a log, even before it is
+    // committed.
     cluster.run_for(3_000);
     let leader = cluster.leader();
     request_finalize(&mut cluster, leader);
@@ -73,7 +75,10 @@ fn an_upgraded_member_that_is_silent_blocks_finalization() {
     cluster.run_for(AUTO_FINALIZE_MS - 10_000);
     cluster.stop(silent);
     cluster.run_for(20_000);
-    assert_eq!(request_finalize(&mut cluster, leader), FinalizeStatus::AwaitingReplies(vec![cluster.id(silent)]));
+    assert_eq!(
+        request_finalize(&mut cluster, leader),
+        FinalizeStatus::AwaitingReplies(vec![cluster.id(silent)])
+    );
     install(&mut cluster, silent, OLD);
     cluster.write(silent, 0);
     assert!((0..3).all(|at| cluster.replica(at).stored_format() == OLD));
@@ -87,10 +92,14 @@ fn the_reply_of_a_member_that_has_died_since_does_not_count() {
     assert_matches!(request_finalize(&mut cluster, leader), FinalizeStatus::AwaitingReplies(_));
     cluster.run_for(100);
     cluster.stop(dead);
-    // Break the link explicitly. If the machine only went silent, the leader could not notice its death this soon.
+    // Break the link explicitly. If the machine only went silent, the leader could not notice its
+    // death this soon.
     cluster.world.break_link(leader, cluster.id(dead), 0);
     cluster.run_for(200);
-    assert_eq!(request_finalize(&mut cluster, leader), FinalizeStatus::AwaitingReplies(vec![cluster.id(dead)]));
+    assert_eq!(
+        request_finalize(&mut cluster, leader),
+        FinalizeStatus::AwaitingReplies(vec![cluster.id(dead)])
+    );
 }
 
 #[test]
@@ -172,7 +181,8 @@ fn an_outdated_member_gets_no_entry_and_no_vote_until_it_is_upgraded() {
     assert_eq!((cluster.leader(), cluster.voter_count()), (leader, 3));
     assert_eq!(cluster.replica(leader).outdated_servers(), [format!("n{}", old + 1)]);
 
-    // Without the leader, the remaining member has no majority. It must report the outdated peer as the cause, not advise a forced recovery.
+    // Without the leader, the remaining member has no majority. It must report the outdated peer as
+    // the cause, not advise a forced recovery.
     let other = 3 - leader - old;
     cluster.stop(leader);
     cluster.run_for(20_000);
@@ -197,7 +207,8 @@ fn an_outdated_server_joins_once_it_is_upgraded() {
     cluster.run_until("it votes", |cluster| cluster.voters().contains(&added));
 }
 
-/// No server of this release writes log entries in the first store format, so this test replays such a log directly, without a cluster.
+/// No server of this release writes log entries in the first store format, so this test replays
+/// such a log directly, without a cluster.
 #[test]
 fn the_history_of_a_log_in_the_first_format_begins_with_its_upgrade() {
     let set = |value: &'static str| Command::Set { key: "a".into(), value: value.into() };
@@ -218,13 +229,17 @@ fn restart_in_generation(cluster: &mut TestCluster, at: usize, generation: u32) 
     cluster.run_for(3_000);
 }
 
-/// Returns a cluster of three that was bootstrapped by the previous release, and whose members all run the new release now. The upgrade is not finalized yet.
+/// Returns a cluster of three that was bootstrapped by the previous release, and whose members all
+/// run the new release now. The upgrade is not finalized yet.
 fn upgraded(finalize_after_ms: Option<u64>) -> TestCluster {
     upgraded_with(finalize_after_ms, |_| {})
 }
 
 /// Like [`upgraded`], but first applies `change` to the plan.
-pub(super) fn upgraded_with(finalize_after_ms: Option<u64>, change: fn(&mut RunPlan)) -> TestCluster {
+pub(super) fn upgraded_with(
+    finalize_after_ms: Option<u64>,
+    change: fn(&mut RunPlan),
+) -> TestCluster {
     let mut cluster = TestCluster::with_plan(3, |plan| {
         plan.faults = [FaultKind::Upgrade].into();
         plan.bootstrap_mode = BootstrapMode::Together;

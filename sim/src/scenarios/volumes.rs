@@ -1,6 +1,7 @@
-//! Scenarios in which a machine boots without its data volume, and later with it again. If a server exits successfully, no operator restarts it.
+//! Scenarios in which a machine boots without its data volume, and later with it again. If a server
+//! exits successfully, no operator restarts it.
 
-use super::cluster::{TestCluster, DEAD_AFTER_MS};
+use super::cluster::{DEAD_AFTER_MS, TestCluster};
 use super::recovery::BACKUP_REVISION;
 use crate::disk::DirImage;
 use crate::plan::BootstrapMode;
@@ -31,7 +32,8 @@ impl TestCluster {
         self.start(at);
     }
 
-    /// Restarts a machine without its volume, so that an empty server replaces its member. Returns the volume.
+    /// Restarts a machine without its volume, so that an empty server replaces its member. Returns
+    /// the volume.
     fn boot_without_volume(&mut self, at: usize) -> Volume {
         let volume = self.unmount(at);
         self.start(at);
@@ -52,12 +54,14 @@ impl TestCluster {
     fn remove_dead(&mut self, id: NodeId) {
         self.world.invariants.allow_removal(id);
         self.run_for(15_000);
-        let asked = self.with_replica(self.leader(), |replica, now_ms| replica.remove(id, true, now_ms));
+        let asked =
+            self.with_replica(self.leader(), |replica, now_ms| replica.remove(id, true, now_ms));
         assert_eq!(asked, Ok(false));
         self.until_removed(id);
     }
 
-    /// Starts a machine with the volume of a removed server, and returns whether it serves again without an operator.
+    /// Starts a machine with the volume of a removed server, and returns whether it serves again
+    /// without an operator.
     fn returns_with(&mut self, at: usize, volume: Volume) -> bool {
         let old = volume.1;
         self.boot_with(at, volume);
@@ -82,7 +86,8 @@ fn a_member_serves_again_after_each_start_without_its_volume() {
         let root_disk = cluster.unmount(0);
         assert!(cluster.returns_with(0, volume), "{bootstrap:?}");
 
-        // At the second boot without the volume, the root disk still has the files of the first replacement.
+        // At the second boot without the volume, the root disk still has the files of the first
+        // replacement.
         let volume = cluster.unmount(0);
         assert!(cluster.returns_with(0, root_disk), "{bootstrap:?}");
         cluster.unmount(0);

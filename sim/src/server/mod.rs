@@ -1,4 +1,5 @@
-//! One running server process: the real service and replica, with a simulated disk, network and transport.
+//! One running server process: the real service and replica, with a simulated disk, network and
+//! transport.
 //!
 //! ```text
 //!   inbox ──> service ──> actions ──┬─> network, clients          (executed by the world)
@@ -6,13 +7,15 @@
 //!     +────────────── completed reads, writes <┘
 //! ```
 //!
-//! This is the simulator's counterpart of the real event loop in `server/executor/driver.rs`. Each iteration handles the inbox and executes the resulting actions. It makes no decisions of its own.
+//! This is the simulator's counterpart of the real event loop in `server/executor/driver.rs`. Each
+//! iteration handles the inbox and executes the resulting actions. It makes no decisions of its
+//! own.
 
 mod calls;
 mod corruption;
-mod trace_lines;
-mod shards;
 mod quotas;
+mod shards;
+mod trace_lines;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -20,11 +23,11 @@ use std::fmt;
 use bytes::{Bytes, BytesMut};
 
 use self::calls::{SimOpenCall, request_of};
-use self::trace_lines::{event_line, message_line};
 use self::shards::{ExecutorChannel, SimWorkers};
-use super::disk::{LedgerBlock, DiskFault, SimDisk, SubmitOutcome};
+use self::trace_lines::{event_line, message_line};
+use super::disk::{DiskFault, LedgerBlock, SimDisk, SubmitOutcome};
 use super::history::CallResult;
-use super::invariants::{Seen, InvariantChecker};
+use super::invariants::{InvariantChecker, Seen};
 use super::plan::RunPlan;
 use super::rpc::{CallEvent, SimCall};
 use super::trace::RunTrace;
@@ -32,20 +35,24 @@ use super::violation::CheckedProperty;
 use super::workload::SimRequestId;
 use mokv::prng::Prng;
 use mokv::replica::lifecycle::startup::{self, ShutdownReason};
-use mokv::replica::{self, ReplicaResponse, DiskQueue, ReplicaEvent, FileRead, PeerMessage, Replica, TraceStep};
-use mokv::service::{self, CallId, AuthJob, ExecutorLayout, ClientLimits, Request, ClientService};
+use mokv::replica::{
+    self, DiskQueue, FileRead, PeerMessage, Replica, ReplicaEvent, ReplicaResponse, TraceStep,
+};
+use mokv::service::{self, AuthJob, CallId, ClientLimits, ClientService, ExecutorLayout, Request};
 use mokv::storage::{DiskOp, FileName, SnapshotSource};
 use mokv::store::Version;
 use mokv::types::{ClusterId, MemberChange, NodeId, Revision};
 
-/// The simulated time to load one KiB of a snapshot into the store, in µs. It is large, so that a few keys load as slowly as millions.
+/// The simulated time to load one KiB of a snapshot into the store, in µs. It is large, so that a
+/// few keys load as slowly as millions.
 const LOAD_KIB_US: u64 = 20_000;
 
 /// The most time slices that long-running calls get before the process handles other inputs.
 const MAX_TIME_SLICES: u64 = 8;
 /// The longest pause before long-running calls get their next time slices, in µs.
 const MAX_WORK_PAUSE_US: u64 = 3_000;
-/// The time that a GOAWAY takes to reach the clients of a draining server, in µs. The server accepts calls until then.
+/// The time that a GOAWAY takes to reach the clients of a draining server, in µs. The server
+/// accepts calls until then.
 const GOAWAY_US: u64 = 5_000;
 /// The interval at which a process measures the usage of its disk, in ms.
 const DISK_USAGE_INTERVAL_MS: u64 = 500;
@@ -73,7 +80,8 @@ pub(super) enum ProcessInput {
     ResumeWork,
     /// The delay of the messages from one executor to another is over.
     ChannelReady(ExecutorChannel),
-    /// The GOAWAY of a draining server has reached all clients, so the server stops accepting calls.
+    /// The GOAWAY of a draining server has reached all clients, so the server stops accepting
+    /// calls.
     StopListening,
     Transfer,
     FinalizeUpgrade,
@@ -85,7 +93,8 @@ pub(super) enum ProcessInput {
     Stop,
 }
 
-/// Identifies one process, such as the one that waits for a reply: its machine, and its number among the processes of that machine.
+/// Identifies one process, such as the one that waits for a reply: its machine, and its number
+/// among the processes of that machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ProcessRef {
     pub(super) host: usize,
@@ -150,7 +159,8 @@ pub(super) enum ProcessAction {
     },
     /// The server has healed, so the quarantine folders with its corrupt data can be deleted.
     Healed,
-    /// The server has rejoined its cluster, so these quarantine folders with its old data can be deleted.
+    /// The server has rejoined its cluster, so these quarantine folders with its old data can be
+    /// deleted.
     Rejoined(Vec<String>),
     ExitReason(ExitReason),
 }
@@ -162,9 +172,11 @@ pub(super) enum DeliveryKind {
     Ordered,
     /// A Raft message. It may be lost, duplicated or reordered.
     Consensus,
-    /// A heartbeat, vote or similar message. It has the weak guarantees of a Raft message, and overtakes the messages on a busy link.
+    /// A heartbeat, vote or similar message. It has the weak guarantees of a Raft message, and
+    /// overtakes the messages on a busy link.
     Urgent,
-    /// A batch of writes that a follower forwards. Like a Raft message, it may be lost, duplicated or reordered.
+    /// A batch of writes that a follower forwards. Like a Raft message, it may be lost, duplicated
+    /// or reordered.
     Proposal,
 }
 
@@ -173,11 +185,13 @@ pub(super) enum DeliveryKind {
 pub(super) enum ExitReason {
     /// The process was asked to stop, and has responded to all requests.
     Drained,
-    /// The replica has shut itself down. For a removal, `is_requested` is true if the server itself or a tool requested it.
+    /// The replica has shut itself down. For a removal, `is_requested` is true if the server itself
+    /// or a tool requested it.
     Ended { reason: ShutdownReason, is_requested: bool },
     /// The process cannot continue, for example because its disk failed.
     FailStop(String),
-    /// The process found corrupt files, or its store differs from those of the other members. It restarts to heal.
+    /// The process found corrupt files, or its store differs from those of the other members. It
+    /// restarts to heal.
     Corrupt { is_on_disk: bool },
 }
 
@@ -197,7 +211,8 @@ pub(super) struct IterationContext<'a> {
     /// True if timers are handled before all inputs.
     pub(super) timers_first: bool,
     pub(super) actions: Vec<ProcessAction>,
-    /// The work done in this iteration: the units of the store's work meter, plus one for each time slice of a call. The world converts it to simulated time.
+    /// The work done in this iteration: the units of the store's work meter, plus one for each time
+    /// slice of a call. The world converts it to simulated time.
     pub(super) work: u64,
 }
 
@@ -211,7 +226,8 @@ pub(super) struct SimServer {
     /// The revision and the number of quotas when the usage of the prefix quotas was last checked.
     quotas_checked_at: Option<(Revision, usize)>,
     calls: BTreeMap<CallId, SimOpenCall>,
-    /// True while long-running calls get no time slices. [`ProcessInput::ResumeWork`] ends the pause.
+    /// True while long-running calls get no time slices. [`ProcessInput::ResumeWork`] ends the
+    /// pause.
     is_work_paused: bool,
     is_listening: bool,
     /// True if the server writes an audit log, and is polled from time to time as by `mokv top`.
@@ -224,17 +240,21 @@ pub(super) struct SimServer {
     exit_reason: ExitReason,
     /// True if the server has learned that it was removed without having requested it.
     is_removed_unasked: bool,
-    /// The term and the target of the last leadership transfer that this server started because of leader priorities.
+    /// The term and the target of the last leadership transfer that this server started because of
+    /// leader priorities.
     pub(super) last_priority_transfer: Option<(mokv::types::Term, NodeId)>,
-    /// True while the server heals: until it has copied the data from its cluster and deleted its quarantined files.
+    /// True while the server heals: until it has copied the data from its cluster and deleted its
+    /// quarantined files.
     pub(super) is_healing: bool,
     /// True if the server's data is a restored backup that belongs to no cluster yet.
     pub(super) is_restored: bool,
-    /// True once the process has decided to exit at once, for example after a disk error. It handles nothing more.
+    /// True once the process has decided to exit at once, for example after a disk error. It
+    /// handles nothing more.
     is_dead: bool,
     /// The version of a key that the simulator has corrupted in this server's memory.
     corrupt_version: Option<Version>,
-    /// The versions that the snapshot in progress has read from the store so far, for comparison with the model.
+    /// The versions that the snapshot in progress has read from the store so far, for comparison
+    /// with the model.
     snapshot_versions: Vec<Version>,
     /// The last block of the log that this server may have acknowledged to a leader or client.
     acknowledged_block: Option<LedgerBlock>,
@@ -250,11 +270,19 @@ impl fmt::Debug for SimServer {
 
 impl SimServer {
     /// Creates a process after recovery. The store holds the data of the snapshot.
-    pub(super) fn new(id: NodeId, replica: Replica<CallId>, limits: ClientLimits, plan: &RunPlan) -> SimServer {
+    pub(super) fn new(
+        id: NodeId,
+        replica: Replica<CallId>,
+        limits: ClientLimits,
+        plan: &RunPlan,
+    ) -> SimServer {
         let layout = ExecutorLayout { executors: plan.executors };
         SimServer {
             id,
-            service: ClientService::new(replica, service::ServiceConfig { limits, layout, jwt: None }),
+            service: ClientService::new(
+                replica,
+                service::ServiceConfig { limits, layout, jwt: None },
+            ),
             workers: SimWorkers::new(layout, limits, plan.faults.is_empty()),
             is_comparison_due: false,
             quotas_checked_at: None,
@@ -293,7 +321,8 @@ impl SimServer {
         self.is_stopping || self.inbox.iter().any(|input| matches!(input, ProcessInput::Stop))
     }
 
-    /// Runs one iteration of the event loop: handles all inputs, and executes the resulting actions.
+    /// Runs one iteration of the event loop: handles all inputs, and executes the resulting
+    /// actions.
     pub(super) fn run(&mut self, ctx: &mut IterationContext<'_>) {
         if ctx.now_ms >= self.next_disk_usage_ms {
             self.next_disk_usage_ms = ctx.now_ms + DISK_USAGE_INTERVAL_MS;
@@ -323,14 +352,15 @@ impl SimServer {
             ctx.invariants.on_withdrawals_logged(self.id);
         }
 
-        // A draining server stops its replica only after the last call has ended and left its lock queue.
+        // A draining server stops its replica only after the last call has ended and left its lock
+        // queue.
         if !self.is_listening
             && self.calls.is_empty()
             && !self.service.is_withdrawing(ctx.now_ms)
             && !self.is_stopped
-            {
-                self.is_stopped = true;
-                self.service.replica_input(replica::ReplicaInput::Stop, ctx.now_ms);
+        {
+            self.is_stopped = true;
+            self.service.replica_input(replica::ReplicaInput::Stop, ctx.now_ms);
         }
 
         if self.is_stopped && !self.is_dead && self.service.replica().is_drained() {
@@ -340,7 +370,8 @@ impl SimServer {
         }
     }
 
-    /// Handles `inputs` and the timers, and then advances the service until it has nothing left to do.
+    /// Handles `inputs` and the timers, and then advances the service until it has nothing left to
+    /// do.
     fn handle_all(&mut self, inputs: VecDeque<ProcessInput>, ctx: &mut IterationContext<'_>) {
         for input in inputs {
             if self.is_dead {
@@ -365,7 +396,9 @@ impl SimServer {
             self.allow_unknown_outcomes();
             has_more = self.service.advance(ctx.now_ms, |response, replica| {
                 if let ReplicaResponse::Serve(reads) = response {
-                    reads.iter().for_each(|id| ctx.invariants.check_linearizable_read(request_of(*id), replica));
+                    reads.iter().for_each(|id| {
+                        ctx.invariants.check_linearizable_read(request_of(*id), replica)
+                    });
                 }
             });
 
@@ -388,7 +421,8 @@ impl SimServer {
         self.check_no_leaks(ctx);
     }
 
-    /// Gives a random number of time slices to long-running calls, and schedules a pause if work remains. Returns false if no work was due.
+    /// Gives a random number of time slices to long-running calls, and schedules a pause if work
+    /// remains. Returns false if no work was due.
     fn run_time_slices(&mut self, ctx: &mut IterationContext<'_>) -> bool {
         if self.is_work_paused || !self.service.has_work() {
             return false;
@@ -441,24 +475,31 @@ impl SimServer {
             ProcessInput::ChannelReady(channel) => self.workers.release(channel),
             ProcessInput::StopListening => self.stop_listening(now_ms),
             ProcessInput::Transfer => {
-                // Only the leader accepts a transfer. The nemesis asks all servers, so errors are expected.
+                // Only the leader accepts a transfer. The nemesis asks all servers, so errors are
+                // expected.
                 let _ = service.tamper().transfer_leadership(None, now_ms);
             }
             ProcessInput::Leave => {
-                // The last voter and a server without a cluster reject the request, which is expected.
+                // The last voter and a server without a cluster reject the request, which is
+                // expected.
                 let _ = service.tamper().leave(true, now_ms);
             }
             ProcessInput::FinalizeUpgrade => drop(service.tamper().finalize_upgrade(now_ms)),
             ProcessInput::CancelLeave => service.tamper().cancel_removal(None),
             ProcessInput::Remove(id) => {
-                // A server rejects the removal if it has no leader or the member is alive, which is expected.
+                // A server rejects the removal if it has no leader or the member is alive, which is
+                // expected.
                 let _ = service.tamper().remove(id, true, now_ms);
             }
-            ProcessInput::Change(mut change) => service.tamper().request_member_change(&mut change, now_ms),
+            ProcessInput::Change(mut change) => {
+                service.tamper().request_member_change(&mut change, now_ms)
+            }
             ProcessInput::Stop => {
                 self.service.drain(now_ms);
-                ctx.actions
-                    .push(ProcessAction::Schedule { after_us: GOAWAY_US, input: ProcessInput::StopListening });
+                ctx.actions.push(ProcessAction::Schedule {
+                    after_us: GOAWAY_US,
+                    input: ProcessInput::StopListening,
+                });
                 self.is_stopping = true;
             }
         }
@@ -532,7 +573,8 @@ impl SimServer {
         });
     }
 
-    /// Passes an event of the replica to the invariant checker and the trace. A rejected peer message is a violation, because no simulated server sends invalid messages.
+    /// Passes an event of the replica to the invariant checker and the trace. A rejected peer
+    /// message is a violation, because no simulated server sends invalid messages.
     fn on_event(&mut self, event: &ReplicaEvent, ctx: &mut IterationContext<'_>) {
         match event {
             ReplicaEvent::BadMessage { from, cause } => {
@@ -548,10 +590,13 @@ impl SimServer {
                     );
                 }
             }
-            ReplicaEvent::SnapshotInstalled(meta) => ctx.invariants.on_snapshot_installed(self.id, meta),
+            ReplicaEvent::SnapshotInstalled(meta) => {
+                ctx.invariants.on_snapshot_installed(self.id, meta)
+            }
             ReplicaEvent::Integrity(event) => self.check_integrity_event(*event, ctx),
             ReplicaEvent::PriorityTransfer { successor } => {
-                self.last_priority_transfer = Some((self.service.replica().raft().leadership().0, *successor));
+                self.last_priority_transfer =
+                    Some((self.service.replica().raft().leadership().0, *successor));
             }
             ReplicaEvent::Removed | ReplicaEvent::RemovedAsDead => self.is_removed_unasked = true,
             _ => {}
@@ -560,10 +605,13 @@ impl SimServer {
         ctx.log(|| event_line(event), self.id);
     }
 
-    /// Reports an internal step of the replica, such as a persisted or applied entry, to the invariant checker.
+    /// Reports an internal step of the replica, such as a persisted or applied entry, to the
+    /// invariant checker.
     fn on_trace_step(&mut self, step: &TraceStep, ctx: &mut IterationContext<'_>) {
         match step {
-            TraceStep::Persist(persist) => ctx.invariants.on_persist_submitted(self.id, persist, self.service.replica()),
+            TraceStep::Persist(persist) => {
+                ctx.invariants.on_persist_submitted(self.id, persist, self.service.replica())
+            }
             TraceStep::Persisted(number) => {
                 self.check_segment_marked(ctx);
                 ctx.invariants.on_persisted(self.id, *number);
@@ -575,7 +623,9 @@ impl SimServer {
             TraceStep::ViewOpened => self.snapshot_versions.clear(),
             TraceStep::ViewPageRead(versions, revisions) => {
                 self.snapshot_versions.extend_from_slice(versions);
-                revisions.inspect(|range| ctx.invariants.check_snapshot_view(self.id, &self.snapshot_versions, *range));
+                revisions.inspect(|range| {
+                    ctx.invariants.check_snapshot_view(self.id, &self.snapshot_versions, *range)
+                });
             }
             TraceStep::Hashed(index, keys, history) => {
                 ctx.invariants.check_state_hash(self.id, *index, keys.plus(*history));
@@ -587,7 +637,8 @@ impl SimServer {
         }
     }
 
-    /// Begins the exit that the replica has requested. A removed server drains its calls first. For any other reason, the process exits at once.
+    /// Begins the exit that the replica has requested. A removed server drains its calls first. For
+    /// any other reason, the process exits at once.
     fn shut_down(&mut self, reason: ShutdownReason, ctx: &mut IterationContext<'_>) {
         let drains = matches!(reason, ShutdownReason::Removed(_));
         self.exit_reason = ExitReason::Ended { reason, is_requested: !self.is_removed_unasked };
@@ -622,7 +673,10 @@ impl IterationContext<'_> {
             self.invariants.on_snapshot_saved(id, index);
         }
         if let SubmitOutcome::Done { after_us } = self.disk.submit(&op) {
-            self.actions.push(ProcessAction::Schedule { after_us, input: ProcessInput::Written(queue, op) });
+            self.actions.push(ProcessAction::Schedule {
+                after_us,
+                input: ProcessInput::Written(queue, op),
+            });
         }
     }
 

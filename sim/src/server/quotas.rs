@@ -1,12 +1,15 @@
-//! Checks that the store's running total of used bytes for each prefix quota equals the size of the keys under that prefix.
+//! Checks that the store's running total of used bytes for each prefix quota equals the size of the
+//! keys under that prefix.
 
-use super::{SimServer, IterationContext};
+use super::{IterationContext, SimServer};
 use crate::model::charge;
 use crate::violation::CheckedProperty;
 use mokv::store::RangeScan;
 
 impl SimServer {
-    /// Compares the used bytes of each quota with a full scan of its keys, whenever the store has changed. The first check in a process therefore also covers the totals that were computed while its snapshot was loaded.
+    /// Compares the used bytes of each quota with a full scan of its keys, whenever the store has
+    /// changed. The first check in a process therefore also covers the totals that were computed
+    /// while its snapshot was loaded.
     pub(super) fn check_quota_usage(&mut self, ctx: &mut IterationContext<'_>) {
         let replica = self.service.replica();
         let store = replica.store();
@@ -33,7 +36,8 @@ impl SimServer {
             scanned.expect("the present is readable");
 
             if quota.used_bytes != counted_bytes {
-                let detail = format!("{} has {quota:?}, whose keys take {counted_bytes} bytes", self.id);
+                let detail =
+                    format!("{} has {quota:?}, whose keys take {counted_bytes} bytes", self.id);
                 ctx.invariants.report(CheckedProperty::Quotas, detail);
             }
         }

@@ -1,17 +1,23 @@
-//! The worker executors of a simulated server process: real shards, and a channel from each executor to each other one.
+//! The worker executors of a simulated server process: real shards, and a channel from each
+//! executor to each other one.
 //!
-//! Each channel delivers in order, but has its own random delays. So a message can overtake messages on other channels, as it does when the kernel deschedules a thread.
+//! Each channel delivers in order, but has its own random delays. So a message can overtake
+//! messages on other channels, as it does when the kernel deschedules a thread.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mokv::service::{self, CallId, ExecutorLayout, ClientLimits, ExecutorMessage, SERVICE_EXECUTOR, WorkerShard, ShardAction};
+use mokv::service::{
+    self, CallId, ClientLimits, ExecutorLayout, ExecutorMessage, SERVICE_EXECUTOR, ShardAction,
+    WorkerShard,
+};
 use mokv::store::StateHash;
 
-use super::{ProcessAction, ProcessInput, SimServer, IterationContext};
+use super::{IterationContext, ProcessAction, ProcessInput, SimServer};
 use crate::invariants::Seen;
 use crate::violation::CheckedProperty;
 
-/// The longest delay of a message between executors without faults, in µs: the time to wake a thread.
+/// The longest delay of a message between executors without faults, in µs: the time to wake a
+/// thread.
 const WAKE_US: u64 = 50;
 /// The longest delay of a message for a busy executor, and for a descheduled one, in µs.
 const BUSY_US: u64 = 2_000;
@@ -34,26 +40,41 @@ pub(super) struct SimWorkers {
 
 struct SimWorker {
     shard: WorkerShard,
-    /// The [`ChannelMessage::auth_version`] of the last message that this worker received from the service.
+    /// The [`ChannelMessage::auth_version`] of the last message that this worker received from the
+    /// service.
     auth_version: usize,
 }
 
 /// A message between executors, with the sender's state that the invariant checks need.
 struct ChannelMessage {
     message: ExecutorMessage,
-    /// The version of the users and roles before the iteration of the service that caused this message. The resulting responses are checked against the permissions from that version on.
+    /// The version of the users and roles before the iteration of the service that caused this
+    /// message. The resulting responses are checked against the permissions from that version on.
     auth_version: usize,
     /// The hash that the receiver's shard must have after the message.
     shard_hash: Option<StateHash>,
 }
 
 impl SimWorkers {
-    pub(super) fn new(layout: ExecutorLayout, limits: ClientLimits, is_fault_free: bool) -> SimWorkers {
+    pub(super) fn new(
+        layout: ExecutorLayout,
+        limits: ClientLimits,
+        is_fault_free: bool,
+    ) -> SimWorkers {
         let worker = |executor| {
-            (executor, SimWorker { shard: WorkerShard::new(executor, layout, limits, 2), auth_version: 0 })
+            (
+                executor,
+                SimWorker { shard: WorkerShard::new(executor, layout, limits, 2), auth_version: 0 },
+            )
         };
         let by_executor = layout.workers().map(worker).collect();
-        SimWorkers { layout, by_executor, delayed: BTreeMap::new(), due: VecDeque::new(), is_fault_free }
+        SimWorkers {
+            layout,
+            by_executor,
+            delayed: BTreeMap::new(),
+            due: VecDeque::new(),
+            is_fault_free,
+        }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -66,7 +87,12 @@ impl SimWorkers {
         self.due.extend(items.into_iter().map(|item| (channel, item)));
     }
 
-    fn post(&mut self, channel: ExecutorChannel, item: ChannelMessage, ctx: &mut IterationContext<'_>) {
+    fn post(
+        &mut self,
+        channel: ExecutorChannel,
+        item: ChannelMessage,
+        ctx: &mut IterationContext<'_>,
+    ) {
         match &item.message {
             ExecutorMessage::LookUp(_) => ctx.invariants.counts.add(Seen::ShardRead),
             ExecutorMessage::Reopen(_) => ctx.invariants.counts.add(Seen::ReopenedRead),
@@ -90,7 +116,8 @@ impl SimWorkers {
         };
         self.delayed.insert(channel, vec![item]);
         let after_us = ctx.prng.below(max_us);
-        ctx.actions.push(ProcessAction::Schedule { after_us, input: ProcessInput::ChannelReady(channel) });
+        ctx.actions
+            .push(ProcessAction::Schedule { after_us, input: ProcessInput::ChannelReady(channel) });
     }
 
     fn worker(&mut self, executor: usize) -> &mut SimWorker {
@@ -107,18 +134,28 @@ impl SimServer {
         }
     }
 
-    /// Sends a message from the service to a worker. For a batch of gets, it attaches the hash that the worker's shard must have, so the store must not have changed since the service produced the message.
-    pub(super) fn send_to_worker(&mut self, to: usize, message: ExecutorMessage, ctx: &mut IterationContext<'_>) {
+    /// Sends a message from the service to a worker. For a batch of gets, it attaches the hash that
+    /// the worker's shard must have, so the store must not have changed since the service produced
+    /// the message.
+    pub(super) fn send_to_worker(
+        &mut self,
+        to: usize,
+        message: ExecutorMessage,
+        ctx: &mut IterationContext<'_>,
+    ) {
         let store = self.service.replica().store();
         let layout = self.workers.layout;
         let shard_hash = matches!(message, ExecutorMessage::LookUp(_))
             .then(|| store.state_hash_of(|key| layout.owner(key) == to));
 
-        let item = ChannelMessage { message, auth_version: ctx.invariants.auth_version(), shard_hash };
+        let item =
+            ChannelMessage { message, auth_version: ctx.invariants.auth_version(), shard_hash };
         self.workers.post((SERVICE_EXECUTOR, to), item, ctx);
     }
 
-    /// If a comparison is due, sends each worker the hash that its shard must have. Waits until all changes of the store have been sent to the workers, because the hashes would differ before that.
+    /// If a comparison is due, sends each worker the hash that its shard must have. Waits until all
+    /// changes of the store have been sent to the workers, because the hashes would differ before
+    /// that.
     pub(super) fn compare_shards(&mut self, ctx: &mut IterationContext<'_>) {
         let store = self.service.replica().store();
         let layout = self.workers.layout;
@@ -138,7 +175,8 @@ impl SimServer {
         }
     }
 
-    /// Flushes the workers, and delivers the messages between executors that are due. Returns whether the service received any.
+    /// Flushes the workers, and delivers the messages between executors that are due. Returns
+    /// whether the service received any.
     pub(super) fn exchange_messages(&mut self, ctx: &mut IterationContext<'_>) -> bool {
         self.workers.by_executor.values_mut().for_each(|worker| worker.shard.flush());
         self.execute_workers(ctx);
@@ -164,7 +202,12 @@ impl SimServer {
         }
     }
 
-    fn deliver(&mut self, (from, to): ExecutorChannel, item: ChannelMessage, ctx: &mut IterationContext<'_>) {
+    fn deliver(
+        &mut self,
+        (from, to): ExecutorChannel,
+        item: ChannelMessage,
+        ctx: &mut IterationContext<'_>,
+    ) {
         let worker = self.workers.worker(to);
         worker.shard.receive(item.message);
         if from == SERVICE_EXECUTOR {
@@ -181,11 +224,17 @@ impl SimServer {
         self.execute_worker(to, item.auth_version, ctx);
     }
 
-    fn execute_worker(&mut self, executor: usize, auth_version: usize, ctx: &mut IterationContext<'_>) {
+    fn execute_worker(
+        &mut self,
+        executor: usize,
+        auth_version: usize,
+        ctx: &mut IterationContext<'_>,
+    ) {
         while let Some(action) = self.workers.worker(executor).shard.poll() {
             match action {
                 ShardAction::Output(id, output) => {
-                    // The service checked the caller's permissions earlier, so the response is checked against the users and roles of that time.
+                    // The service checked the caller's permissions earlier, so the response is
+                    // checked against the users and roles of that time.
                     let current = ctx.invariants.auth_version();
                     ctx.invariants.set_auth_version(auth_version.min(current));
                     self.output(id, output, ctx);

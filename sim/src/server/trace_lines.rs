@@ -1,17 +1,27 @@
 //! Formats the events of a replica and its peer messages as lines of the simulator's trace.
 
-use mokv::replica::{ReplicaEvent, PeerMessage};
+use mokv::replica::{PeerMessage, ReplicaEvent};
 use mokv::types::Configuration;
 
 /// Formats an event of the replica for the trace.
 pub(super) fn event_line(event: &ReplicaEvent) -> String {
     match event {
         ReplicaEvent::Alarms { alarms, .. } => format!("has {alarms:?}"),
-        ReplicaEvent::LeaderChanged { term, leader: Some(leader) } => format!("follows {leader} in term {term}"),
-        ReplicaEvent::LeaderChanged { term, leader: None } => format!("knows no leader in term {term}"),
-        ReplicaEvent::MemberChangeProposed { target, reason } => format!("proposes {}: {reason}", format_members(target)),
-        ReplicaEvent::ConfigurationCommitted(configuration) => format!("has {}", format_members(configuration)),
-        ReplicaEvent::GossipMemberChanged { name, id, state } => format!("lists {name} ({id}) as {state:?}"),
+        ReplicaEvent::LeaderChanged { term, leader: Some(leader) } => {
+            format!("follows {leader} in term {term}")
+        }
+        ReplicaEvent::LeaderChanged { term, leader: None } => {
+            format!("knows no leader in term {term}")
+        }
+        ReplicaEvent::MemberChangeProposed { target, reason } => {
+            format!("proposes {}: {reason}", format_members(target))
+        }
+        ReplicaEvent::ConfigurationCommitted(configuration) => {
+            format!("has {}", format_members(configuration))
+        }
+        ReplicaEvent::GossipMemberChanged { name, id, state } => {
+            format!("lists {name} ({id}) as {state:?}")
+        }
         ReplicaEvent::BadMessage { .. }
         | ReplicaEvent::SteppedDown(_)
         | ReplicaEvent::DiskOverloaded { .. }
@@ -60,12 +70,19 @@ pub(super) fn event_line(event: &ReplicaEvent) -> String {
 pub(super) fn message_line(message: &PeerMessage) -> String {
     match message {
         PeerMessage::Delegate { id, .. } => format!("delegates command {id}"),
-        PeerMessage::DelegateResult { id, applied } => format!("command {id} at {}", applied.revision),
+        PeerMessage::DelegateResult { id, applied } => {
+            format!("command {id} at {}", applied.revision)
+        }
         PeerMessage::Alarms(alarms) => format!("{alarms:?}"),
         PeerMessage::Raft(message) => message.to_string(),
         PeerMessage::Forward { id, commands } => format!("batch {id}, {} bytes", commands.len()),
         PeerMessage::Propose(proposal) => {
-            format!("batch {} for term {}, {} bytes", proposal.number, proposal.term, proposal.commands.len())
+            format!(
+                "batch {} for term {}, {} bytes",
+                proposal.number,
+                proposal.term,
+                proposal.commands.len()
+            )
         }
         PeerMessage::Usage(report) => format!("usage, {} bytes", report.len()),
         PeerMessage::ForwardReply { .. }

@@ -1,16 +1,18 @@
-//! A simulated administrator, who turns access control on and keeps changing users, roles and permissions.
+//! A simulated administrator, who turns access control on and keeps changing users, roles and
+//! permissions.
 //!
-//! The session also logs in with each new password, and with some old ones. All simulated clients share the resulting tokens, and keep using outdated ones.
+//! The session also logs in with each new password, and with some old ones. All simulated clients
+//! share the resulting tokens, and keep using outdated ones.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::AuthStateModel;
 use crate::plan::USERS;
-use crate::rpc::{SimCredential, CallEvent};
+use crate::rpc::{CallEvent, SimCredential};
 use crate::values::decode;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::workload::SimRequestId;
-use crate::world::{SessionPhase, ClientSession, SimWorld};
+use crate::world::{ClientSession, SessionPhase, SimWorld};
 use mokv::prng::Prng;
 use mokv::proto::authpb::Permission;
 use mokv::proto::authpb::permission::Type;
@@ -19,7 +21,8 @@ use mokv::service::{Error, Request};
 use mokv::store::{ROOT, StoreError};
 
 const ROLES: [&str; 2] = ["one", "two"];
-/// The key ranges that permissions are drawn from. Some touch or overlap, so that a request may be covered only by two permissions together.
+/// The key ranges that permissions are drawn from. Some touch or overlap, so that a request may be
+/// covered only by two permissions together.
 const PERMISSION_RANGES: [(&str, &str); 8] = [
     ("\0", "\0"),
     ("\0", "l"),
@@ -55,7 +58,8 @@ impl ClientSession for AdminSession {
         }
 
         let permissions = world.invariants.model().current_auth();
-        // Hashing a password costs real CPU time, so a setup request is sent only while no call is open. Otherwise the same one could be sent twice.
+        // Hashing a password costs real CPU time, so a setup request is sent only while no call is
+        // open. Otherwise the same one could be sent twice.
         let due = match self.calls.is_empty() {
             true => self.next_setup_request(permissions),
             false => None,
@@ -63,7 +67,9 @@ impl ClientSession for AdminSession {
         let due = due.or_else(|| self.pending_logins.pop_front().map(Request::Authenticate));
         let is_busy = due.is_some() || permissions.enabled_by.is_none();
 
-        if let Some(request) = due.or_else(|| (!is_busy).then(|| self.draw_change(permissions)).flatten()) {
+        if let Some(request) =
+            due.or_else(|| (!is_busy).then(|| self.draw_change(permissions)).flatten())
+        {
             let caller = match self.prng.below(8) {
                 0 => world.draw_credential(),
                 _ => SimCredential::ROOT,
@@ -109,7 +115,9 @@ impl ClientSession for AdminSession {
             ) => {
                 let old = self.passwords.insert(name.clone(), password.clone());
                 self.pending_logins.retain(|login| login.name != name);
-                self.pending_logins.extend(old.iter().chain([&password]).map(|candidate| login((&name, candidate))));
+                self.pending_logins.extend(
+                    old.iter().chain([&password]).map(|candidate| login((&name, candidate))),
+                );
             }
             _ => {}
         }
@@ -128,9 +136,11 @@ impl AdminSession {
         AdminSession { number, prng, users: &USERS[..users], passwords, pending_logins, calls }
     }
 
-    /// Returns the next request that is needed so that access control is enabled and each user has a permission, or `None` if nothing is due.
+    /// Returns the next request that is needed so that access control is enabled and each user has
+    /// a permission, or `None` if nothing is due.
     fn next_setup_request(&mut self, permissions: &AuthStateModel) -> Option<Request> {
-        // Half of the time nothing is restored, so that a revoked permission stays revoked for a while.
+        // Half of the time nothing is restored, so that a revoked permission stays revoked for a
+        // while.
         if permissions.enabled_by.is_some() && self.prng.below(2) == 0 {
             return None;
         }
@@ -161,7 +171,8 @@ impl AdminSession {
         permissions.enabled_by.is_none().then_some(Request::AuthEnable(pb::AuthEnableRequest {}))
     }
 
-    /// Draws a random change of the users, roles or permissions. Returns `None` if the drawn change has nothing to revoke.
+    /// Draws a random change of the users, roles or permissions. Returns `None` if the drawn change
+    /// has nothing to revoke.
     fn draw_change(&mut self, permissions: &AuthStateModel) -> Option<Request> {
         let name = pick(self.users, &mut self.prng);
         let role = pick(&ROLES, &mut self.prng);
@@ -189,7 +200,11 @@ impl AdminSession {
             }
             _ => {
                 let perm_types = [Type::Read, Type::Write, Type::Readwrite, Type::Readwrite];
-                grant(role, pick(&perm_types, &mut self.prng), pick(&PERMISSION_RANGES, &mut self.prng))
+                grant(
+                    role,
+                    pick(&perm_types, &mut self.prng),
+                    pick(&PERMISSION_RANGES, &mut self.prng),
+                )
             }
         })
     }
@@ -200,7 +215,8 @@ impl AdminSession {
 }
 
 fn grant(role: &str, perm_type: Type, (key, end): (&'static str, &'static str)) -> Request {
-    let perm = Some(Permission { perm_type: perm_type.into(), key: key.into(), range_end: end.into() });
+    let perm =
+        Some(Permission { perm_type: perm_type.into(), key: key.into(), range_end: end.into() });
     Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.into(), perm })
 }
 

@@ -1,8 +1,12 @@
-//! A simulated client with one lease at a time. It renews the lease, attaches keys to it, takes a lock with it, and revokes or abandons it. Each call goes to a random member.
+//! A simulated client with one lease at a time. It renews the lease, attaches keys to it, takes a
+//! lock with it, and revokes or abandons it. Each call goes to a random member.
 //!
-//! All lease holders compete for one lock, with `Lock` or `Campaign`. The winner's key must be the oldest in the lock's queue at the revision of its response, so no two clients hold the lock at one revision.
+//! All lease holders compete for one lock, with `Lock` or `Campaign`. The winner's key must be the
+//! oldest in the lock's queue at the revision of its response, so no two clients hold the lock at
+//! one revision.
 //!
-//! Many lock calls are cancelled: while they join the queue, while they wait, or as the lock is released. A retry uses the same lease, and may overtake the cancellation.
+//! Many lock calls are cancelled: while they join the queue, while they wait, or as the lock is
+//! released. A retry uses the same lease, and may overtake the cancellation.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +20,7 @@ use crate::server::ProcessInput;
 use crate::values::{decode, lock_key};
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::workload::SimRequestId;
-use crate::world::{SessionPhase, ClientSession, SimWorld};
+use crate::world::{ClientSession, SessionPhase, SimWorld};
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::{self as pb, ResponseHeader};
 use mokv::proto::v3electionpb::{CampaignRequest, CampaignResponse};
@@ -51,7 +55,8 @@ struct HolderCall {
     sent: SendTimeState,
 }
 
-/// The session's lease and the state of the model when a request was sent. The response is checked against them.
+/// The session's lease and the state of the model when a request was sent. The response is checked
+/// against them.
 #[derive(Clone, Copy, Debug)]
 struct SendTimeState {
     lease: i64,
@@ -70,8 +75,11 @@ impl ClientSession for LeaseHolderSession {
                 let ttl = 1 + self.prng.below(4) as i64;
                 self.open(Request::LeaseGrant(pb::LeaseGrantRequest { ttl, id: 0 }), world);
             }
-            // A session that still waits for the lock keeps its lease alive. It must get the lock because the leases ahead of it expire, not fail because its own does.
-            (SessionPhase::Settling, Some(_)) if self.find_call(&LOCK_METHODS).is_some() => self.renew(world),
+            // A session that still waits for the lock keeps its lease alive. It must get the lock
+            // because the leases ahead of it expire, not fail because its own does.
+            (SessionPhase::Settling, Some(_)) if self.find_call(&LOCK_METHODS).is_some() => {
+                self.renew(world)
+            }
             (SessionPhase::Closed, _) => self.cancel(&[Method::LeaseKeepAlive], world),
             _ => {}
         }
@@ -88,7 +96,9 @@ impl ClientSession for LeaseHolderSession {
                 world.sessions.lock_calls.remove(&request);
                 self.renewals.retain(|_| method != Method::LeaseKeepAlive);
                 match result {
-                    Err(Error::Store(StoreError::LeaseNotFound)) => self.check_lease_exists(sent, false, world),
+                    Err(Error::Store(StoreError::LeaseNotFound)) => {
+                        self.check_lease_exists(sent, false, world)
+                    }
                     Err(Error::SessionExpired) => check_key_deleted(sent, world.invariants.model()),
                     _ => Ok(()),
                 }
@@ -96,8 +106,11 @@ impl ClientSession for LeaseHolderSession {
         };
 
         if let Err(detail) = checked {
-            let property =
-                if LOCK_METHODS.contains(&method) { CheckedProperty::Locks } else { CheckedProperty::Leases };
+            let property = if LOCK_METHODS.contains(&method) {
+                CheckedProperty::Locks
+            } else {
+                CheckedProperty::Leases
+            };
             world.report(property, format!("{method:?}: {detail}"));
         }
     }
@@ -107,7 +120,9 @@ impl ClientSession for LeaseHolderSession {
             (Some((_, call)), _) => {
                 (CheckedProperty::Locks, format!("call {} never gets the lock", call.0))
             }
-            (_, Some(sent)) => (CheckedProperty::Leases, format!("a renewal gets no response: {sent:?}")),
+            (_, Some(sent)) => {
+                (CheckedProperty::Leases, format!("a renewal gets no response: {sent:?}"))
+            }
             (None, None) => return Ok(()),
         };
         Err(PropertyViolation { property, detail })
@@ -149,9 +164,12 @@ impl LeaseHolderSession {
         self.open(request, world);
     }
 
-    /// Requests the lock. In half of the cases it schedules a cancellation of the call, and sometimes a retry.
+    /// Requests the lock. In half of the cases it schedules a cancellation of the call, and
+    /// sometimes a retry.
     fn lock(&mut self, lease: i64, world: &mut SimWorld) {
-        if self.calls.values().filter(|pending| LOCK_METHODS.contains(&pending.method)).count() >= MAX_LOCK_CALLS {
+        if self.calls.values().filter(|pending| LOCK_METHODS.contains(&pending.method)).count()
+            >= MAX_LOCK_CALLS
+        {
             return;
         }
 
@@ -170,7 +188,8 @@ impl LeaseHolderSession {
         }
     }
 
-    /// Draws a delay of up to a few commit latencies, in µs, so that the delayed action races with a request in flight.
+    /// Draws a delay of up to a few commit latencies, in µs, so that the delayed action races with
+    /// a request in flight.
     fn draw_race_delay_us(&mut self, world: &SimWorld) -> u64 {
         let max_us = 8 * world.plan.latency_us.1 + 10_000;
         let magnitude = self.prng.below(4);
@@ -179,8 +198,9 @@ impl LeaseHolderSession {
 
     fn renew(&mut self, world: &mut SimWorld) {
         let request = |id| Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
-        let (host, call) =
-            self.find_call(&[Method::LeaseKeepAlive]).unwrap_or_else(|| self.open(request(0), world));
+        let (host, call) = self
+            .find_call(&[Method::LeaseKeepAlive])
+            .unwrap_or_else(|| self.open(request(0), world));
         let sent = self.current_state(world);
         self.renewals.push_back(sent);
         world.send_input(host, ProcessInput::Continue(call, Some(Box::new(request(sent.lease)))));
@@ -253,12 +273,17 @@ impl LeaseHolderSession {
             }
             Method::LeaseLeases => {
                 let pb::LeaseLeasesResponse { leases, .. } = decode(message)?;
-                self.check_lease_exists(sent, leases.iter().any(|lease| lease.id == sent.lease), world)
+                self.check_lease_exists(
+                    sent,
+                    leases.iter().any(|lease| lease.id == sent.lease),
+                    world,
+                )
             }
             Method::LeaseRevoke => self.check_lease_exists(sent, false, world),
             Method::Put => self.check_lease_exists(sent, true, world),
-            Method::Lock => decode(message)
-                .and_then(|LockResponse { header, key }| check_lock_grant(&key, header, sent, world)),
+            Method::Lock => decode(message).and_then(|LockResponse { header, key }| {
+                check_lock_grant(&key, header, sent, world)
+            }),
             Method::Campaign => {
                 let CampaignResponse { header, leader } = decode(message)?;
                 check_lock_grant(&leader.unwrap_or_default().key, header, sent, world)
@@ -267,8 +292,14 @@ impl LeaseHolderSession {
         }
     }
 
-    /// Checks a response that reports whether a lease exists. A lease must not be found if it had ended before the request, nor be missing while the model still has it.
-    fn check_lease_exists(&mut self, sent: SendTimeState, exists: bool, world: &SimWorld) -> Result<(), String> {
+    /// Checks a response that reports whether a lease exists. A lease must not be found if it had
+    /// ended before the request, nor be missing while the model still has it.
+    fn check_lease_exists(
+        &mut self,
+        sent: SendTimeState,
+        exists: bool,
+        world: &SimWorld,
+    ) -> Result<(), String> {
         let lease = sent.lease;
         self.lease.take_if(|own| *own == lease && !exists);
         match exists {
@@ -281,14 +312,17 @@ impl LeaseHolderSession {
     }
 }
 
-/// Records an acknowledged grant or renewal. The invariant checker then requires the lease to live for its TTL from the time of the request.
+/// Records an acknowledged grant or renewal. The invariant checker then requires the lease to live
+/// for its TTL from the time of the request.
 fn record_renewal(sent: SendTimeState, ttl_s: i64, world: &mut SimWorld) {
     world.counters.renewals += 1;
-    let ttl_us = min_sim_duration_us(ttl_s.cast_unsigned() * 1_000, world.plan.has(FaultKind::Drift));
+    let ttl_us =
+        min_sim_duration_us(ttl_s.cast_unsigned() * 1_000, world.plan.has(FaultKind::Drift));
     world.invariants.on_lease_acknowledged(sent.lease, sent.at_us + ttl_us);
 }
 
-/// Checks a response that grants the lock: the key must belong to the caller's lease, and be the oldest in the queue at the response's revision.
+/// Checks a response that grants the lock: the key must belong to the caller's lease, and be the
+/// oldest in the queue at the response's revision.
 fn check_lock_grant(
     key: &Bytes,
     header: Option<ResponseHeader>,
@@ -297,16 +331,27 @@ fn check_lock_grant(
 ) -> Result<(), String> {
     world.counters.locks += 1;
     let revision = header.unwrap_or_default().revision;
-    let queue = world.invariants.model().keys_in_range(LOCK_NAME.as_bytes(), format!("{LOCK_NAME}0").as_bytes(), revision);
-    let first = queue.iter().min_by_key(|candidate| candidate.create_revision).map(|candidate| &candidate.key);
+    let queue = world.invariants.model().keys_in_range(
+        LOCK_NAME.as_bytes(),
+        format!("{LOCK_NAME}0").as_bytes(),
+        revision,
+    );
+    let first = queue
+        .iter()
+        .min_by_key(|candidate| candidate.create_revision)
+        .map(|candidate| &candidate.key);
 
-    if first == Some(key) && *key == lock_key(LOCK_NAME.as_bytes(), sent.lease) && revision >= sent.revision {
+    if first == Some(key)
+        && *key == lock_key(LOCK_NAME.as_bytes(), sent.lease)
+        && revision >= sent.revision
+    {
         return Ok(());
     }
     Err(format!("{key:?} gets the lock at revision {revision}, where {first:?} holds it"))
 }
 
-/// Checks a "session expired" error of a lock call: the caller's key in the lock's queue must have been deleted during the call.
+/// Checks a "session expired" error of a lock call: the caller's key in the lock's queue must have
+/// been deleted during the call.
 fn check_key_deleted(sent: SendTimeState, model: &StoreModel) -> Result<(), String> {
     let key = lock_key(LOCK_NAME.as_bytes(), sent.lease);
     let filters = vec![pb::watch_create_request::FilterType::Noput.into()];

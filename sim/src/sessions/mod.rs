@@ -1,6 +1,9 @@
-//! Sessions are simulated clients with state: watchers, holders of leases and locks, an administrator, and a tenant with quotas.
+//! Sessions are simulated clients with state: watchers, holders of leases and locks, an
+//! administrator, and a tenant with quotas.
 //!
-//! Their calls are not in the linearizability history. Instead, each session checks its responses against the [model](crate::model) of the store as they arrive. Their messages have no network latency, so that the checks of lease lifetimes need no tolerance.
+//! Their calls are not in the linearizability history. Instead, each session checks its responses
+//! against the [model](crate::model) of the store as they arrive. Their messages have no network
+//! latency, so that the checks of lease lifetimes need no tolerance.
 
 mod admin;
 mod lease_holder;

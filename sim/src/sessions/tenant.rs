@@ -1,16 +1,19 @@
-//! A simulated tenant that keeps its key prefix close to its quota, and that also keeps changing the quotas.
+//! A simulated tenant that keeps its key prefix close to its quota, and that also keeps changing
+//! the quotas.
 //!
-//! The quotas also cover the keys that transactions write (`t`), whose results are compared with the model. The plain puts of the linearizability history (`k`) must succeed, so their quotas are too large to be reached.
+//! The quotas also cover the keys that transactions write (`t`), whose results are compared with
+//! the model. The plain puts of the linearizability history (`k`) must succeed, so their quotas are
+//! too large to be reached.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use crate::model::charge;
-use crate::rpc::{SimCredential, CallEvent};
+use crate::rpc::{CallEvent, SimCredential};
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::workload::SimRequestId;
-use crate::world::{SessionPhase, ClientSession, SimWorld};
+use crate::world::{ClientSession, SessionPhase, SimWorld};
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use mokv::proto::mokv::v1::{DeleteQuotaRequest, SetQuotaRequest};
@@ -24,7 +27,8 @@ const AMPLE: u64 = 1 << 30;
 const KEY_COUNT: u64 = 12;
 /// The longest pause between two steps, in µs.
 const MAX_PAUSE_US: u64 = 300_000;
-/// The most calls that are open at once. They go to random members, and race for the same free space in a quota.
+/// The most calls that are open at once. They go to random members, and race for the same free
+/// space in a quota.
 const MAX_CALLS: usize = 4;
 
 #[derive(Debug)]
@@ -43,7 +47,11 @@ impl ClientSession for TenantSession {
                 let request = self.draw(world.plan.value_bytes as u64);
                 let value =
                     if let Request::Put(put) = &request { Some(put.value.clone()) } else { None };
-                let caller = if self.prng.below(8) == 0 { world.draw_credential() } else { SimCredential::ROOT };
+                let caller = if self.prng.below(8) == 0 {
+                    world.draw_credential()
+                } else {
+                    SimCredential::ROOT
+                };
                 self.calls.insert(world.open_as(self.number, caller, request).1, value);
             }
         }
@@ -82,7 +90,8 @@ impl TenantSession {
             0 => Request::DeleteQuota(DeleteQuotaRequest { prefix: prefix.into() }),
             1..5 => {
                 let max_bytes = keys * (charge(b"", b"") + value_bytes);
-                let quota_bytes = if keys == AMPLE { max_bytes } else { 1 + self.prng.below(max_bytes) };
+                let quota_bytes =
+                    if keys == AMPLE { max_bytes } else { 1 + self.prng.below(max_bytes) };
                 Request::SetQuota(SetQuotaRequest { prefix: prefix.into(), quota_bytes })
             }
             5..8 => Request::DeleteRange(DeleteRangeRequest { key, ..Default::default() }),

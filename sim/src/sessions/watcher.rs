@@ -1,6 +1,10 @@
-//! A simulated client with a few watches on one stream. When the stream ends, the client resumes them on a random member.
+//! A simulated client with a few watches on one stream. When the stream ends, the client resumes
+//! them on a random member.
 //!
-//! Each watch tracks the next revision that it needs. A response must have exactly the model's events from that revision up to the response's last revision. This checks that events are ordered, complete, unique and delivered in whole revisions. A progress notification is checked as a response without events.
+//! Each watch tracks the next revision that it needs. A response must have exactly the model's
+//! events from that revision up to the response's last revision. This checks that events are
+//! ordered, complete, unique and delivered in whole revisions. A progress notification is checked
+//! as a response without events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +14,7 @@ use crate::server::ProcessInput;
 use crate::values::decode;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::workload::SimRequestId;
-use crate::world::{SessionPhase, ClientSession, SimWorld};
+use crate::world::{ClientSession, SessionPhase, SimWorld};
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{
@@ -33,16 +37,19 @@ pub(super) struct WatcherSession {
     /// The machine and the call of the open watch stream.
     stream: Option<(usize, SimRequestId)>,
     watches: BTreeMap<i64, SessionWatch>,
-    /// The watches that the server ended as compacted while the client's cancel request was in flight. That request must still get a response.
+    /// The watches that the server ended as compacted while the client's cancel request was in
+    /// flight. That request must still get a response.
     cancelling: BTreeSet<i64>,
     last_id: i64,
 }
 
 #[derive(Debug)]
 struct SessionWatch {
-    /// The request that creates this watch. Its `start_revision` is advanced to the next revision that the watch needs.
+    /// The request that creates this watch. Its `start_revision` is advanced to the next revision
+    /// that the watch needs.
     request: WatchCreateRequest,
-    /// The model's compacted revision when the current stream confirmed the watch, or `None` until then. Events up to that revision may lack their previous values.
+    /// The model's compacted revision when the current stream confirmed the watch, or `None` until
+    /// then. Events up to that revision may lack their previous values.
     compacted_at_creation: Option<i64>,
     is_cancelled: bool,
 }
@@ -50,7 +57,8 @@ struct SessionWatch {
 impl ClientSession for WatcherSession {
     fn act(&mut self, world: &mut SimWorld) -> u64 {
         match (world.sessions.phase, self.stream, self.prng.below(16)) {
-            (SessionPhase::Closed, Some((host, call)), _) | (SessionPhase::Active, Some((host, call)), 0) => {
+            (SessionPhase::Closed, Some((host, call)), _)
+            | (SessionPhase::Active, Some((host, call)), 0) => {
                 world.send_input(host, ProcessInput::Continue(call, None));
             }
             (SessionPhase::Closed, None, _) | (SessionPhase::Settling, Some(_), _) => {}
@@ -115,7 +123,8 @@ impl WatcherSession {
 
     fn connect(&mut self, world: &mut SimWorld) {
         self.stream = Some(world.open_for(self.number, Request::Watch(WatchRequest::default())));
-        for watch in std::mem::take(&mut self.watches).into_values().filter(|known| !known.is_cancelled)
+        for watch in
+            std::mem::take(&mut self.watches).into_values().filter(|known| !known.is_cancelled)
         {
             self.create(watch.request, world);
         }
@@ -125,7 +134,10 @@ impl WatcherSession {
         self.last_id += 1;
         let request = WatchCreateRequest { watch_id: self.last_id, ..request };
         self.send(RequestUnion::CreateRequest(request.clone()), world);
-        self.watches.insert(self.last_id, SessionWatch { request, compacted_at_creation: None, is_cancelled: false });
+        self.watches.insert(
+            self.last_id,
+            SessionWatch { request, compacted_at_creation: None, is_cancelled: false },
+        );
     }
 
     fn cancel(&mut self, world: &mut SimWorld) {
@@ -143,8 +155,14 @@ impl WatcherSession {
         world.send_input(host, ProcessInput::Continue(call, Some(Box::new(message))));
     }
 
-    /// Drops a watch that access control has rejected or cancelled. Sometimes it also closes the stream, so that the next stream can have another user. Fails if the run has no access control.
-    fn drop_denied_watch(&mut self, response: &WatchResponse, world: &mut SimWorld) -> Result<(), String> {
+    /// Drops a watch that access control has rejected or cancelled. Sometimes it also closes the
+    /// stream, so that the next stream can have another user. Fails if the run has no access
+    /// control.
+    fn drop_denied_watch(
+        &mut self,
+        response: &WatchResponse,
+        world: &mut SimWorld,
+    ) -> Result<(), String> {
         let is_addressed = |id: &i64, watch: &SessionWatch| match watch.compacted_at_creation {
             None => response.created,
             Some(_) => *id == response.watch_id,
@@ -164,13 +182,19 @@ impl WatcherSession {
         let revision = response.header.unwrap_or_default().revision;
 
         world.log(|| {
-            format!("session {}, watch {watch_id} at {revision}: {}", self.number, format_events(events))
+            format!(
+                "session {}, watch {watch_id} at {revision}: {}",
+                self.number,
+                format_events(events)
+            )
         });
         world.counters.watch_events += events.len() as u64;
 
         let model = world.invariants.model();
         if revision > model.revision() {
-            return Err(format!("watch {watch_id} reports revision {revision}, which does not exist"));
+            return Err(format!(
+                "watch {watch_id} reports revision {revision}, which does not exist"
+            ));
         }
         if response.cancel_reason.starts_with(DENIAL_PREFIX) {
             return self.drop_denied_watch(response, world);
@@ -178,14 +202,18 @@ impl WatcherSession {
 
         // A response with the id -1 reports the progress of all watches on the stream.
         if watch_id == -1 && !canceled {
-            let mut confirmed = self.watches.values_mut().filter(|known| known.compacted_at_creation.is_some());
+            let mut confirmed =
+                self.watches.values_mut().filter(|known| known.compacted_at_creation.is_some());
             return confirmed.try_for_each(|watch| watch.advance(&[], revision, model));
         }
         if canceled && compact_revision == 0 && self.cancelling.remove(&watch_id) {
             return Ok(());
         }
 
-        let watch = self.watches.get_mut(&watch_id).filter(|known| known.compacted_at_creation.is_none() == created);
+        let watch = self
+            .watches
+            .get_mut(&watch_id)
+            .filter(|known| known.compacted_at_creation.is_none() == created);
         let watch = watch.ok_or_else(|| format!("no watch expects {response:?}"))?;
         if created {
             watch.compacted_at_creation = Some(model.compacted());
@@ -209,7 +237,8 @@ impl WatcherSession {
 }
 
 impl SessionWatch {
-    /// Checks that `events` are exactly the model's events for this watch up to revision `last`, and advances the watch past that revision.
+    /// Checks that `events` are exactly the model's events for this watch up to revision `last`,
+    /// and advances the watch past that revision.
     fn advance(&mut self, events: &[Event], last: i64, model: &StoreModel) -> Result<(), String> {
         let WatchCreateRequest { watch_id, start_revision: next, .. } = self.request;
         if last + 1 < next {
@@ -220,9 +249,9 @@ impl SessionWatch {
 
         let mut expected = model.events(&self.request, last);
         for (expected, event) in expected.iter_mut().zip(events) {
-            expected
-                .prev_kv
-                .take_if(|_| event.prev_kv.is_none() && Some(revision_of(event)) <= self.compacted_at_creation);
+            expected.prev_kv.take_if(|_| {
+                event.prev_kv.is_none() && Some(revision_of(event)) <= self.compacted_at_creation
+            });
         }
 
         if events != expected {
@@ -237,7 +266,8 @@ impl SessionWatch {
         Ok(())
     }
 
-    /// Checks a cancellation because of compaction: the watch must need history from before revision `first`, and that history must have been compacted.
+    /// Checks a cancellation because of compaction: the watch must need history from before
+    /// revision `first`, and that history must have been compacted.
     fn check_compacted(&self, first: i64, model: &StoreModel) -> Result<(), String> {
         let WatchCreateRequest { watch_id, start_revision: next, prev_kv, .. } = self.request;
         if next - i64::from(prev_kv) < first && first <= model.first_retained_event() {
@@ -254,11 +284,15 @@ fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Formats events as their keys and revisions, each with the revision of the version that it replaced.
+/// Formats events as their keys and revisions, each with the revision of the version that it
+/// replaced.
 fn format_events(events: &[Event]) -> String {
     let format_event = |event: &Event| {
         let key = event.kv.clone().unwrap_or_default().key;
-        let previous = event.prev_kv.as_ref().map(|previous_kv| format!(" after {}", previous_kv.mod_revision));
+        let previous = event
+            .prev_kv
+            .as_ref()
+            .map(|previous_kv| format!(" after {}", previous_kv.mod_revision));
         format!("{}@{}{}", key.escape_ascii(), revision_of(event), previous.unwrap_or_default())
     };
     format!("[{}]", events.iter().map(format_event).collect::<Vec<_>>().join(", "))

@@ -1,14 +1,17 @@
 //! Runs copies of data directories on extra machines, beside their originals.
 //!
-//! A copy has the node id and cluster id of its original, but its own history from then on. So the copies are checked by a second invariant checker, which is valid as long as no link connects a copy with an original.
+//! A copy has the node id and cluster id of its original, but its own history from then on. So the
+//! copies are checked by a second invariant checker, which is valid as long as no link connects a
+//! copy with an original.
 
-use super::{WorldEvent, SimWorld};
+use super::{SimWorld, WorldEvent};
 use crate::disk::DiskPlan;
 use crate::invariants::Seen;
 use crate::violation::CheckedProperty;
 
 impl SimWorld {
-    /// Copies the data directories of `originals`, which may be running, to new machines. Returns the ids of the new machines, which are down.
+    /// Copies the data directories of `originals`, which may be running, to new machines. Returns
+    /// the ids of the new machines, which are down.
     pub(crate) fn clone_hosts(&mut self, originals: &[usize]) -> Vec<usize> {
         assert!(
             self.invariants_of_copies.replace(self.invariants.clone().into()).is_none(),
@@ -30,7 +33,8 @@ impl SimWorld {
         originals.iter().map(clone).collect()
     }
 
-    /// Reports a violation if a machine dials across the boundary between the copies and the originals.
+    /// Reports a violation if a machine dials across the boundary between the copies and the
+    /// originals.
     pub(super) fn check_link(&mut self, from: usize, to: usize) {
         if self.hosts[from].copy_of.is_some() != self.hosts[to].copy_of.is_some() {
             let detail = format!("n{} dials n{}, and only one of them is a copy", from + 1, to + 1);
@@ -55,7 +59,9 @@ impl SimWorld {
         std::mem::swap(&mut self.invariants, &mut invariants);
         self.handle_event(event);
         std::mem::swap(&mut self.invariants, &mut invariants);
-        invariants.violation().inspect(|violation| self.report(violation.property, violation.detail.clone()));
+        invariants
+            .violation()
+            .inspect(|violation| self.report(violation.property, violation.detail.clone()));
         self.invariants_of_copies = Some(invariants);
     }
 }

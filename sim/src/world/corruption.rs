@@ -1,7 +1,8 @@
-//! Corrupts the disks and the memory of servers, and tracks the corruption that they have yet to detect.
+//! Corrupts the disks and the memory of servers, and tracks the corruption that they have yet to
+//! detect.
 
 use super::SimWorld;
-use crate::disk::{ExpectedRecovery, DiskCorruptionKind};
+use crate::disk::{DiskCorruptionKind, ExpectedRecovery};
 use crate::host::ProcessState;
 use crate::invariants::Seen;
 
@@ -18,7 +19,8 @@ impl SimWorld {
         self.hosts[host_id].expected_recovery = Some(corruption.expected);
     }
 
-    /// Flips a bit of a value in the store of a running server. Its responses may be wrong from now on, so it gets no more calls. Returns false if no server runs or it has no value.
+    /// Flips a bit of a value in the store of a running server. Its responses may be wrong from now
+    /// on, so it gets no more calls. Returns false if no server runs or it has no value.
     pub(crate) fn corrupt_memory(&mut self, host_id: usize) -> bool {
         let host = &mut self.hosts[host_id];
         let ProcessState::Running(server) = &mut host.process else { return false };
@@ -32,10 +34,13 @@ impl SimWorld {
         true
     }
 
-    /// Flips a bit in a file of a running server. Returns false if no bit was flipped, for example because the disk is busy.
+    /// Flips a bit in a file of a running server. Returns false if no bit was flipped, for example
+    /// because the disk is busy.
     pub(crate) fn corrupt_running_disk(&mut self, host_id: usize) -> bool {
         let host = &mut self.hosts[host_id];
-        let Some(corruption) = host.server().map(drop).and_then(|()| host.disk.flip_bit_while_running()) else {
+        let Some(corruption) =
+            host.server().map(drop).and_then(|()| host.disk.flip_bit_while_running())
+        else {
             return false;
         };
         host.expected_recovery = Some(corruption.expected.min(ExpectedRecovery::Either));
@@ -44,11 +49,15 @@ impl SimWorld {
         true
     }
 
-    /// Clears the outstanding corruption of each server that has repaired its files. Restarts a server whose corrupted value was overwritten before any check could detect it, so that it gets calls again.
+    /// Clears the outstanding corruption of each server that has repaired its files. Restarts a
+    /// server whose corrupted value was overwritten before any check could detect it, so that it
+    /// gets calls again.
     pub(crate) fn detect_repairs(&mut self) {
         for host_id in 0..self.hosts.len() {
             let host = &mut self.hosts[host_id];
-            let Some(server) = host.server().filter(|_| host.expected_recovery.is_some()) else { continue };
+            let Some(server) = host.server().filter(|_| host.expected_recovery.is_some()) else {
+                continue;
+            };
             if server.is_corruption_overwritten() {
                 self.kill(host_id);
                 self.start(host_id);

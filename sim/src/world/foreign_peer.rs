@@ -1,14 +1,15 @@
 //! Delivers the gossip of the simulated member of another cluster to the servers under test.
 
-use super::{WorldEvent, SimWorld};
+use super::{SimWorld, WorldEvent};
+use crate::foreign_peer::{ForeignPeer, ForeignPeerMessage};
 use crate::host::SimHost;
 use crate::server::{ProcessInput, ProcessRef};
-use crate::foreign_peer::{ForeignPeerMessage, ForeignPeer};
 use mokv::replica;
 
 impl SimWorld {
     pub(super) fn on_foreign_peer_step(&mut self) {
-        // The foreign peer stays silent until the cluster exists, because contact with another cluster correctly prevents a bootstrap.
+        // The foreign peer stays silent until the cluster exists, because contact with another
+        // cluster correctly prevents a bootstrap.
         let has_cluster = self.invariants.has_cluster() && !self.is_replacing_cluster;
         let is_target = |host: &&SimHost| has_cluster && host.server().is_some();
         let targets = self.hosts.iter().filter(is_target);

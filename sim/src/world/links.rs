@@ -1,15 +1,16 @@
-//! Simulates the communication between server processes: peer links, gossip's push-pulls and datagrams, and name resolution.
+//! Simulates the communication between server processes: peer links, gossip's push-pulls and
+//! datagrams, and name resolution.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{WorldEvent, SessionPhase, SimWorld};
-use crate::host::{SimHost, ProcessState};
+use super::{SessionPhase, SimWorld, WorldEvent};
+use crate::host::{ProcessState, SimHost};
 use crate::invariants::Seen;
-use crate::server::{ProcessInput, DeliveryKind, ProcessRef};
+use crate::server::{DeliveryKind, ProcessInput, ProcessRef};
 use mokv::replica::{self, ResolvedSeeds};
-use mokv::types::{ForeignDial, NodeId, DiscoveryRequest, SuccessorCluster};
+use mokv::types::{DiscoveryRequest, ForeignDial, NodeId, SuccessorCluster};
 
 /// The id of the first process that runs on a machine.
 const FIRST_PROCESS_ID: u32 = 1;
@@ -19,7 +20,8 @@ const FEW_SEEDS: usize = 2;
 const REDIAL_RANGE_US: (u64, u64) = (20_000, 400_000);
 /// The longest time until a process notices a dead connection, in µs.
 const MAX_DETECTION_US: u64 = 2_000_000;
-/// Urgent messages take the second connection of a link, and overtake the others, once the first has a backlog longer than this, in µs.
+/// Urgent messages take the second connection of a link, and overtake the others, once the first
+/// has a backlog longer than this, in µs.
 const BUSY_LINK_US: u64 = 100_000;
 /// The interval at which a receiver is notified that a large message is still arriving, in µs.
 const RECEIVING_INTERVAL_US: u64 = 50_000;
@@ -28,7 +30,8 @@ const IDLE_TIMEOUT_US: u64 = 5_000_000;
 /// The timeout of a push-pull, in µs.
 const PUSH_PULL_TIMEOUT_US: u64 = 2_000_000;
 
-/// A one-way connection to a peer. Its machine keeps redialing it for as long as the replica has that peer.
+/// A one-way connection to a peer. Its machine keeps redialing it for as long as the replica has
+/// that peer.
 #[derive(Debug)]
 pub(super) struct SimLink {
     /// `name:port` of the peer.
@@ -43,12 +46,14 @@ pub(super) struct SimLink {
 #[derive(Clone, Copy, Debug)]
 enum SimLinkState {
     Dialing,
-    /// Connected to the process `to`. The previous message arrives at `last_us`, and the next one must not arrive before it.
+    /// Connected to the process `to`. The previous message arrives at `last_us`, and the next one
+    /// must not arrive before it.
     Up {
         to: ProcessRef,
         last_us: u64,
     },
-    /// Connected, but the path has dropped a large message, which blocks all later ones. Urgent messages still pass on the second connection.
+    /// Connected, but the path has dropped a large message, which blocks all later ones. Urgent
+    /// messages still pass on the second connection.
     Stuck {
         to: ProcessRef,
     },
@@ -105,11 +110,15 @@ impl SimWorld {
 
                 self.schedule(round_trip_us, WorldEvent::Hello { host, peer });
                 let input = ProcessInput::Replica(replica::ReplicaInput::LinkUp(peer));
-                self.schedule(round_trip_us, WorldEvent::Arrive { host, process_id: Some(process_id), input });
+                self.schedule(
+                    round_trip_us,
+                    WorldEvent::Arrive { host, process_id: Some(process_id), input },
+                );
 
                 let from = self.hosts[host].node_id.expect("a process that dials has an identity");
                 let format = self.hosts[host].latest_format;
-                let input = ProcessInput::Replica(replica::ReplicaInput::PeerConnected(from, format));
+                let input =
+                    ProcessInput::Replica(replica::ReplicaInput::PeerConnected(from, format));
                 let host = to.host;
                 let process_id = Some(to.process_id);
                 self.schedule(round_trip_us, WorldEvent::Arrive { host, process_id, input });
@@ -125,7 +134,9 @@ impl SimWorld {
         }
     }
 
-    /// Handles the arrival of a handshake. An acceptor closes a peer's existing link when a new handshake of that peer arrives (`rpc::peer::acceptor`). So a late handshake from an ended process closes the link of its successor.
+    /// Handles the arrival of a handshake. An acceptor closes a peer's existing link when a new
+    /// handshake of that peer arrives (`rpc::peer::acceptor`). So a late handshake from an ended
+    /// process closes the link of its successor.
     pub(super) fn on_hello(&mut self, host: usize, peer: NodeId) {
         if let Some(&SimLink { state: SimLinkState::Up { to, .. }, hello_us, .. }) =
             self.links.get(&(host, peer))
@@ -139,7 +150,8 @@ impl SimWorld {
         }
     }
 
-    /// Reports "connection refused" to `host` if no server runs on the dialed machine. In some runs, a partition also acts as a firewall that refuses connections.
+    /// Reports "connection refused" to `host` if no server runs on the dialed machine. In some
+    /// runs, a partition also acts as a firewall that refuses connections.
     fn report_connection_refused(&mut self, host: usize, peer: NodeId) {
         let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
         let is_refused = match self.network.can_connect((host, to)) {
@@ -150,11 +162,16 @@ impl SimWorld {
             let after_us = self.network.round_trip_us((host, to));
             let process_id = self.hosts[host].process_id;
             let input = ProcessInput::Replica(replica::ReplicaInput::DialRefused(peer));
-            self.schedule(after_us, WorldEvent::Arrive { host, process_id: Some(process_id), input });
+            self.schedule(
+                after_us,
+                WorldEvent::Arrive { host, process_id: Some(process_id), input },
+            );
         }
     }
 
-    /// Reports to `host` that a running server has rejected its handshake. If the two belong to different clusters, that server is notified of the dial. If its cluster was forced from the dialer's, the response fences the dialer.
+    /// Reports to `host` that a running server has rejected its handshake. If the two belong to
+    /// different clusters, that server is notified of the dial. If its cluster was forced from the
+    /// dialer's, the response fences the dialer.
     fn report_handshake_rejection(&mut self, host: usize, peer: NodeId) {
         let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
         let (Some(dialer), Some(acceptor)) = (self.hosts[host].server(), self.hosts[to].server())
@@ -174,7 +191,10 @@ impl SimWorld {
             if let Some((predecessor, ours)) =
                 acceptor.service.replica().predecessor_for(&dial).zip(acceptor.cluster())
             {
-                response = replica::ReplicaInput::Fenced(peer, SuccessorCluster { cluster: ours, predecessor });
+                response = replica::ReplicaInput::Fenced(
+                    peer,
+                    SuccessorCluster { cluster: ours, predecessor },
+                );
             }
             foreign = Some((to, replica::ReplicaInput::ForeignDial(dial)));
         }
@@ -187,13 +207,17 @@ impl SimWorld {
         }
     }
 
-    /// Notifies `peer`, if it has no cluster yet, that the cluster of `host` tried to connect to it.
+    /// Notifies `peer`, if it has no cluster yet, that the cluster of `host` tried to connect to
+    /// it.
     fn report_dial_to_joiner(&mut self, host: usize, peer: NodeId) {
         let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
         let server = self.hosts[to].server();
-        let is_dialed_joiner = server.is_some_and(|target| target.id == peer && target.cluster().is_none());
+        let is_dialed_joiner =
+            server.is_some_and(|target| target.id == peer && target.cluster().is_none());
         let cluster = self.hosts[host].server().and_then(|server| server.cluster());
-        if let Some(cluster) = cluster.filter(|_| is_dialed_joiner && self.network.can_connect((host, to))) {
+        if let Some(cluster) =
+            cluster.filter(|_| is_dialed_joiner && self.network.can_connect((host, to)))
+        {
             let after_us = self.network.delay_us();
             let process_id = Some(self.hosts[to].process_id);
             let input = ProcessInput::Replica(replica::ReplicaInput::DialedByCluster(cluster));
@@ -201,7 +225,8 @@ impl SimWorld {
         }
     }
 
-    /// Returns the process that would accept a link from `host` to `peer`. It must be reachable, not paused, have the id `peer`, and be in the same cluster.
+    /// Returns the process that would accept a link from `host` to `peer`. It must be reachable,
+    /// not paused, have the id `peer`, and be in the same cluster.
     fn accepting_process(&self, host: usize, peer: NodeId, target: &str) -> Option<ProcessRef> {
         let to = self.host_named(target)?;
         let server = self.hosts[to].server()?;
@@ -252,7 +277,9 @@ impl SimWorld {
         if self.network.drops(path, bytes.len()) {
             self.invariants.counts.add(Seen::DroppedLargeMessage);
             self.break_link(host, peer, IDLE_TIMEOUT_US);
-            self.links.entry((host, peer)).and_modify(|link| link.state = SimLinkState::Stuck { to });
+            self.links
+                .entry((host, peer))
+                .and_modify(|link| link.state = SimLinkState::Stuck { to });
             return;
         }
 
@@ -268,13 +295,23 @@ impl SimWorld {
         let from = from.expect("only a running process sends");
         for delivery in deliveries {
             let mut at_us = self.now_us + delivery.after_us + self.network.propagation_us(path);
-            let overtakes =
-                kind == DeliveryKind::Urgent && !self.lacks_second_links && last_us > at_us + BUSY_LINK_US;
+            let overtakes = kind == DeliveryKind::Urgent
+                && !self.lacks_second_links
+                && last_us > at_us + BUSY_LINK_US;
             if !delivery.may_overtake && !overtakes {
                 at_us = at_us.max(last_us + 1);
-                for since_us in (RECEIVING_INTERVAL_US..transmit_us).step_by(RECEIVING_INTERVAL_US as usize) {
-                    let input = ProcessInput::Replica(replica::ReplicaInput::Receiving(from, since_us / 1_000));
-                    let event = WorldEvent::Arrive { host: to.host, process_id: Some(to.process_id), input };
+                for since_us in
+                    (RECEIVING_INTERVAL_US..transmit_us).step_by(RECEIVING_INTERVAL_US as usize)
+                {
+                    let input = ProcessInput::Replica(replica::ReplicaInput::Receiving(
+                        from,
+                        since_us / 1_000,
+                    ));
+                    let event = WorldEvent::Arrive {
+                        host: to.host,
+                        process_id: Some(to.process_id),
+                        input,
+                    };
                     self.queue.push(at_us + since_us, event);
                 }
                 at_us += transmit_us;
@@ -283,7 +320,10 @@ impl SimWorld {
             }
 
             let input = ProcessInput::Replica(replica::ReplicaInput::Message(from, delivery.bytes));
-            self.queue.push(at_us, WorldEvent::Arrive { host: to.host, process_id: Some(to.process_id), input });
+            self.queue.push(
+                at_us,
+                WorldEvent::Arrive { host: to.host, process_id: Some(to.process_id), input },
+            );
         }
     }
 
@@ -296,7 +336,9 @@ impl SimWorld {
         self.schedule(after_us, WorldEvent::LinkEnds { host, process_id, peer, attempt });
     }
 
-    /// Removes the links of a process that has ended, and breaks the links to it. Its peers notice that either at once, as if its kernel had closed the connections, or only after a delay, as if the machine had gone silent.
+    /// Removes the links of a process that has ended, and breaks the links to it. Its peers notice
+    /// that either at once, as if its kernel had closed the connections, or only after a delay, as
+    /// if the machine had gone silent.
     pub(super) fn close_links(&mut self, host: usize) {
         let ended = self.links.extract_if(.., |(from, _), _| *from == host);
         let last_us = |(_, link): (_, SimLink)| match link.state {
@@ -306,8 +348,12 @@ impl SimWorld {
         // Peers see the connections close only after the last message in flight has arrived.
         let sent_us = ended.map(last_us).max().unwrap_or(0).saturating_sub(self.now_us);
         let leads_to_host = |link: &SimLink| matches!(link.state, SimLinkState::Up { to, .. } | SimLinkState::Stuck { to } if to.host == host);
-        let broken: Vec<(usize, NodeId)> =
-            self.links.iter().filter(|(_, link)| leads_to_host(link)).map(|(key, _)| *key).collect();
+        let broken: Vec<(usize, NodeId)> = self
+            .links
+            .iter()
+            .filter(|(_, link)| leads_to_host(link))
+            .map(|(key, _)| *key)
+            .collect();
 
         let closes = self.sessions.phase != SessionPhase::Active || self.prng.below(2) == 0;
         for (from, peer) in broken {
@@ -333,23 +379,32 @@ impl SimWorld {
         let reached = self.host_at(&addr).filter(|to| self.network.can_connect((host, *to)));
         let from = self.hosts[host].addr().to_string();
         let cluster = |host_id: usize| self.hosts[host_id].server()?.cluster();
-        let is_foreign =
-            reached.and_then(cluster).zip(cluster(host)).is_some_and(|clusters| clusters.0 != clusters.1);
+        let is_foreign = reached
+            .and_then(cluster)
+            .zip(cluster(host))
+            .is_some_and(|clusters| clusters.0 != clusters.1);
         let listens = |host_id: &usize| {
             let SimHost { process, announcement, .. } = &self.hosts[*host_id];
-            matches!(process, ProcessState::Running(_) | ProcessState::Querying(_)) || announcement.is_some()
+            matches!(process, ProcessState::Running(_) | ProcessState::Querying(_))
+                || announcement.is_some()
         };
 
         match reached.filter(listens) {
-            // A server of another cluster rejects gossip, and responds only to requests for its state.
+            // A server of another cluster rejects gossip, and responds only to requests for its
+            // state.
             Some(to) if is_foreign && !DiscoveryRequest::is_encoded_in(&bytes) => {
                 let after_us = 2 * self.network.round_trip_us((host, to));
                 let input = ProcessInput::Replica(replica::ReplicaInput::PushPullReply(addr, None));
-                self.schedule(after_us, WorldEvent::Arrive { host, process_id: Some(origin.process_id), input });
+                self.schedule(
+                    after_us,
+                    WorldEvent::Arrive { host, process_id: Some(origin.process_id), input },
+                );
             }
             Some(to) => {
-                // The connection and the handshake take two round trips before the request travels, which makes five one-way trips.
-                let after_us = self.network.delay_us() + 5 * self.network.propagation_us((host, to));
+                // The connection and the handshake take two round trips before the request travels,
+                // which makes five one-way trips.
+                let after_us =
+                    self.network.delay_us() + 5 * self.network.propagation_us((host, to));
                 let input = ProcessInput::PushPull { from, origin, bytes };
                 self.schedule(after_us, WorldEvent::Arrive { host: to, process_id: None, input });
             }
@@ -372,10 +427,15 @@ impl SimWorld {
             self.hosts[host].addr().to_string(),
             reply,
         ));
-        self.schedule(after_us, WorldEvent::Arrive { host: to.host, process_id: Some(to.process_id), input });
+        self.schedule(
+            after_us,
+            WorldEvent::Arrive { host: to.host, process_id: Some(to.process_id), input },
+        );
     }
 
-    /// Resolves the seeds of a machine, which are normally all machines, and the addresses in `members`. In half of the runs, the first process of each machine gets only two seeds. Later processes need more, because those two machines may have lost their volumes.
+    /// Resolves the seeds of a machine, which are normally all machines, and the addresses in
+    /// `members`. In half of the runs, the first process of each machine gets only two seeds. Later
+    /// processes need more, because those two machines may have lost their volumes.
     pub(super) fn resolve(&mut self, host: usize, members: &[String]) {
         let is_first_process = self.hosts[host].process_id == FIRST_PROCESS_ID;
         let has_few_seeds = self.plan.seed % 2 == 1 && is_first_process && !self.plan.is_managed();
@@ -384,15 +444,18 @@ impl SimWorld {
         let is_seed = |seed: &&SimHost| {
             self.hosts[host].seed_hosts.as_ref().is_none_or(|seeds| seeds.contains(&seed.id))
         };
-        let is_known = |other: &&SimHost| !other.is_retired && other.unresolved_until_us <= self.now_us;
-        let is_listed = |other: &&SimHost| other.copy_of.is_some() == self.hosts[host].copy_of.is_some();
+        let is_known =
+            |other: &&SimHost| !other.is_retired && other.unresolved_until_us <= self.now_us;
+        let is_listed =
+            |other: &&SimHost| other.copy_of.is_some() == self.hosts[host].copy_of.is_some();
         let machines = self.hosts.iter().filter(is_known).filter(is_listed).filter(is_seed);
         let mut addrs: BTreeSet<_> = machines.take(seeds).map(SimHost::addr).collect();
         let names = members.iter().chain(&self.hosts[host].seeds);
         let named = names.filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
 
-        // A server removes its own address from its seeds only if it recognizes that address. If its name resolves to a loopback address, it contacts itself as a seed.
+        // A server removes its own address from its seeds only if it recognizes that address. If
+        // its name resolves to a loopback address, it contacts itself as a seed.
         if self.hosts[host].sees_own_address {
             addrs.remove(&self.hosts[host].addr());
         }
@@ -415,10 +478,14 @@ impl SimWorld {
             let resolved = self.host_at(&addr).map(|host_id| self.hosts[host_id].addr());
             (addr, Vec::from_iter(resolved))
         };
-        let input =
-            ProcessInput::Replica(replica::ReplicaInput::Addresses(addrs.into_iter().map(resolve).collect()));
+        let input = ProcessInput::Replica(replica::ReplicaInput::Addresses(
+            addrs.into_iter().map(resolve).collect(),
+        ));
         let after_us = self.network.delay_us();
-        self.schedule(after_us, WorldEvent::Arrive { host, process_id: Some(self.hosts[host].process_id), input });
+        self.schedule(
+            after_us,
+            WorldEvent::Arrive { host, process_id: Some(self.hosts[host].process_id), input },
+        );
     }
 
     fn host_named(&self, target: &str) -> Option<usize> {
@@ -430,7 +497,9 @@ impl SimWorld {
     /// Returns the machine that currently has the socket address or peer address `target`.
     pub(super) fn host_at(&self, target: &str) -> Option<usize> {
         let Ok(addr) = target.parse() else {
-            return self.host_named(target).filter(|host_id| self.hosts[*host_id].has_peer_addr(target));
+            return self
+                .host_named(target)
+                .filter(|host_id| self.hosts[*host_id].has_peer_addr(target));
         };
         let host_id = SimHost::id_at(addr)?;
         self.hosts.get(host_id).filter(|host| host.addr() == addr).map(|host| host.id)

@@ -1,14 +1,17 @@
-//! A simulated tool that manages the members as etcd's tools do: it lists them through a random server, and asks that server for a change.
+//! A simulated tool that manages the members as etcd's tools do: it lists them through a random
+//! server, and asks that server for a change.
 //!
-//! The tool's list may be outdated, and its requests may get lost. It adds, promotes and updates members, but the nemesis decides which running members are removed.
+//! The tool's list may be outdated, and its requests may get lost. It adds, promotes and updates
+//! members, but the nemesis decides which running members are removed.
 //!
-//! With access control, the simulated operator also runs `mokv member add` for the servers that the leader does not expect, whether or not the run has the tool.
+//! With access control, the simulated operator also runs `mokv member add` for the servers that the
+//! leader does not expect, whether or not the run has the tool.
 
-use super::{WorldEvent, SessionPhase, SimWorld};
+use super::{SessionPhase, SimWorld, WorldEvent};
 use crate::host::SimHost;
 use crate::server::ProcessInput;
 use mokv::replica::ClusterWaitReason;
-use mokv::types::{MemberChangeKind, MemberChange, NodeId, MemberEntry, addresses};
+use mokv::types::{MemberChange, MemberChangeKind, MemberEntry, NodeId, addresses};
 
 /// The longest pause between two requests of the tool, in µs.
 const MAX_PAUSE_US: u64 = 300_000;
@@ -24,7 +27,9 @@ impl SimWorld {
         self.schedule(after_us, WorldEvent::MemberTool);
 
         let [via, subject] = [(); 2].map(|()| self.prng.below(self.hosts.len() as u64) as usize);
-        let server = self.hosts[via].server().filter(|running| self.invariants.is_in_active_cluster(running.id));
+        let server = self.hosts[via]
+            .server()
+            .filter(|running| self.invariants.is_in_active_cluster(running.id));
         let Some(server) = server else { return };
 
         if let Some((kind, id, peer_urls)) =
@@ -41,7 +46,9 @@ impl SimWorld {
         }
     }
 
-    /// Runs `mokv member add` for the servers that the leader rejects as unexpected. A server with corrupt data has no status to query, so it is added if it is down or starting and the member list lacks its name. A real operator would see that in its log.
+    /// Runs `mokv member add` for the servers that the leader rejects as unexpected. A server with
+    /// corrupt data has no status to query, so it is added if it is down or starting and the member
+    /// list lacks its name. A real operator would see that in its log.
     pub(super) fn admit_rejected(&mut self) {
         self.schedule(ADMIT_INTERVAL_US, WorldEvent::Admit);
         let Some(leader) = self.leader() else { return };
@@ -49,7 +56,10 @@ impl SimWorld {
 
         let is_rejected = |host: &&SimHost| match host.server() {
             Some(server) => {
-                matches!(server.service.replica().wait_reason(), Some(ClusterWaitReason::Unexpected(_)))
+                matches!(
+                    server.service.replica().wait_reason(),
+                    Some(ClusterWaitReason::Unexpected(_))
+                )
             }
             None => {
                 host.expected_recovery.is_some()
@@ -58,8 +68,11 @@ impl SimWorld {
         };
 
         let has_access_control = replica.store().auth().is_enabled();
-        let rejected =
-            self.hosts.iter().filter(|host| has_access_control && !host.is_retired).filter(is_rejected);
+        let rejected = self
+            .hosts
+            .iter()
+            .filter(|host| has_access_control && !host.is_retired)
+            .filter(is_rejected);
         for url in Vec::from_iter(rejected.map(SimHost::peer_url)) {
             let kind = MemberChangeKind::AddVoter.into();
             let id = self.prng.next_u64();
@@ -68,17 +81,24 @@ impl SimWorld {
         }
     }
 
-    /// Returns the next membership change that the tool should request for a machine, given the member list: its kind, the member id and the peer URLs.
-    fn next_change_for(&mut self, host_id: usize, entries: &[MemberEntry]) -> Option<(MemberChangeKind, u64, Vec<String>)> {
+    /// Returns the next membership change that the tool should request for a machine, given the
+    /// member list: its kind, the member id and the peer URLs.
+    fn next_change_for(
+        &mut self,
+        host_id: usize,
+        entries: &[MemberEntry],
+    ) -> Option<(MemberChangeKind, u64, Vec<String>)> {
         let host = &self.hosts[host_id];
         let url = self.hosts[host_id].peer_url();
         let is_active = self.sessions.phase == SessionPhase::Active;
-        // During the fault phase the tool often skips a due change, so that faults hit every intermediate state.
+        // During the fault phase the tool often skips a due change, so that faults hit every
+        // intermediate state.
         let mut draw_one_in = |one_in| is_active && self.prng.below(one_in) == 0;
 
         let by_node_id = entries.iter().find(|entry| Some(NodeId(entry.node)) == host.node_id);
-        let by_address =
-            entries.iter().find(|entry| addresses(&entry.peer_urls).any(|addr| host.has_peer_addr(&addr)));
+        let by_address = entries
+            .iter()
+            .find(|entry| addresses(&entry.peer_urls).any(|addr| host.has_peer_addr(&addr)));
 
         match (by_node_id, by_address) {
             (Some(entry), None) if host.server().is_none() && (!is_active || draw_one_in(4)) => {
@@ -106,7 +126,8 @@ impl SimWorld {
         }
     }
 
-    /// Asks all servers to remove a member through etcd's `MemberRemove`. The member may still be running.
+    /// Asks all servers to remove a member through etcd's `MemberRemove`. The member may still be
+    /// running.
     pub(crate) fn remove_by_api(&mut self, node: NodeId) {
         for host_id in 0..self.hosts.len() {
             let Some(server) = self.hosts[host_id].server() else { continue };
@@ -114,7 +135,11 @@ impl SimWorld {
             let id = server.service.replica().member_id(node);
             self.send_input(
                 host_id,
-                ProcessInput::Change(Box::new(MemberChange { kind, id, ..MemberChange::default() })),
+                ProcessInput::Change(Box::new(MemberChange {
+                    kind,
+                    id,
+                    ..MemberChange::default()
+                })),
             );
         }
     }

@@ -1,4 +1,5 @@
-//! The simulated world: the machines of a whole cluster, the network, the clients and the time, all in one thread.
+//! The simulated world: the machines of a whole cluster, the network, the clients and the time, all
+//! in one thread.
 //!
 //! ```text
 //!                 +------------------- queue: events in the order of time ------------------+
@@ -8,24 +9,27 @@
 //!   nemesis ──────+── kills, partitions, wipes, restarts ───────────────────────────────────+
 //! ```
 //!
-//! Time passes only between events, and all random choices derive from the plan's seed, so a seed determines a run. The invariant checker ([`InvariantChecker`]) observes each event-loop iteration of each process.
+//! Time passes only between events, and all random choices derive from the plan's seed, so a seed
+//! determines a run. The invariant checker ([`InvariantChecker`]) observes each event-loop
+//! iteration of each process.
 //!
-//! The work of an iteration takes simulated time. Its actions take effect only afterwards, and new inputs and timers wait until then.
+//! The work of an iteration takes simulated time. Its actions take effect only afterwards, and new
+//! inputs and timers wait until then.
 
 mod clients;
 mod copies;
 mod corruption;
 mod etcd;
+mod foreign_peer;
 mod links;
+mod member_tool;
 mod operations;
 mod processes;
 pub(crate) mod recovery;
 mod releases;
 mod sessions;
 mod start;
-mod foreign_peer;
 mod summary;
-mod member_tool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
@@ -35,35 +39,39 @@ use self::links::SimLink;
 pub(super) use self::operations::{SimBackup, SimRestore};
 pub(super) use self::releases::RolloutStage;
 use self::sessions::SessionSet;
-pub(super) use self::sessions::{SessionPhase, ClientSession};
+pub(super) use self::sessions::{ClientSession, SessionPhase};
 use super::disk::FaultAtlas;
-use super::host::{SimHost, ProcessState};
+use super::foreign_peer::ForeignPeer;
+use super::host::{ProcessState, SimHost};
 use super::invariants::{CoverageCounters, InvariantChecker};
 use super::network::SimNetwork;
 use super::plan::{FaultKind, RunPlan};
 use super::queue::EventQueue;
 use super::rpc::CallEvent;
-use super::server::{ProcessAction, ExitReason, ProcessInput, DeliveryKind, IterationContext};
-use super::foreign_peer::ForeignPeer;
+use super::server::{DeliveryKind, ExitReason, IterationContext, ProcessAction, ProcessInput};
 use super::trace::RunTrace;
 use super::violation::{CheckedProperty, PropertyViolation};
-use super::workload::{self, SimRequestId, ClientWorkload};
+use super::workload::{self, ClientWorkload, SimRequestId};
 use crate::history::CallResult;
 use mokv::prng::Prng;
 use mokv::raft::RoleName;
-use mokv::types::{NodeId, DiscoveryRequest};
+use mokv::types::{DiscoveryRequest, NodeId};
 
 /// The interval at which an operation on a hung disk checks whether the disk has resumed, in µs.
 const HUNG_POLL_US: u64 = 20_000;
-/// The longest delay between an input and the event-loop iteration that handles it, in µs. Inputs that arrive meanwhile are handled together.
+/// The longest delay between an input and the event-loop iteration that handles it, in µs. Inputs
+/// that arrive meanwhile are handled together.
 const MAX_ITERATION_DELAY_US: u64 = 100;
-/// The most simulated time for one unit of work in the liveness phase, in µs. On slower processors, even an iteration that keeps its work budgets may outlast an election timeout, and no cluster could keep a leader.
+/// The most simulated time for one unit of work in the liveness phase, in µs. On slower processors,
+/// even an iteration that keeps its work budgets may outlast an election timeout, and no cluster
+/// could keep a leader.
 const MAX_LIVENESS_WORK_US: u64 = 64;
 
 /// The simulated time at which a run begins, in µs.
 const START_US: u64 = 1_000_000;
 
-/// A scheduled event of the simulation. `host` is the id of a machine, and `process_id` identifies one process on it, so that events for a process that has ended are dropped.
+/// A scheduled event of the simulation. `host` is the id of a machine, and `process_id` identifies
+/// one process on it, so that events for a process that has ended are dropped.
 #[derive(Debug)]
 enum WorldEvent {
     /// A process runs one iteration of its event loop.
@@ -72,7 +80,8 @@ enum WorldEvent {
     IterationDone { host: usize, process_id: u32, actions: Vec<ProcessAction> },
     /// The next deadline of a process is due.
     Timer { host: usize, process_id: u32 },
-    /// An input arrives at the process `process_id`, or at whichever process runs on the machine if `process_id` is `None`.
+    /// An input arrives at the process `process_id`, or at whichever process runs on the machine if
+    /// `process_id` is `None`.
     Arrive { host: usize, process_id: Option<u32>, input: ProcessInput },
     /// A process tries to establish a link.
     Dial { host: usize, process_id: u32, peer: NodeId },
@@ -90,13 +99,15 @@ enum WorldEvent {
     Client(workload::ClientStep),
     /// A step of a session is due.
     Session(usize),
-    /// A message or the end of a call reaches a client whose calls are not in the linearizability history.
+    /// A message or the end of a call reaches a client whose calls are not in the linearizability
+    /// history.
     Reply { request: SimRequestId, reply: CallEvent },
     /// The simulated member of another cluster sends its gossip.
     ForeignPeer,
     /// The simulated tool that manages the members lists them, and may request a change.
     MemberTool,
-    /// The operator adds the servers that the leader rejects because they were not announced with `member add`.
+    /// The operator adds the servers that the leader rejects because they were not announced with
+    /// `member add`.
     Admit,
     /// The result of a call reaches its client.
     Response { request: SimRequestId, response: CallResult },
@@ -193,7 +204,8 @@ pub(super) struct SimWorld {
     pub(super) sessions: SessionSet,
     /// The invariant checker.
     pub(super) invariants: InvariantChecker,
-    /// A second invariant checker for the machines that run copies of data directories, which have the same node ids as their originals.
+    /// A second invariant checker for the machines that run copies of data directories, which have
+    /// the same node ids as their originals.
     invariants_of_copies: Option<Box<InvariantChecker>>,
     pub(super) trace: RunTrace,
     pub(super) counters: RunCounters,
@@ -207,24 +219,35 @@ pub(super) struct SimWorld {
     /// Machines whose processes must not be started.
     pub(super) kept_down: BTreeSet<usize>,
     pub(super) rollout: RolloutStage,
-    /// True while the operator replaces the cluster. The nemesis then destroys no data and adds no server, because the new cluster may have only one copy of the data.
+    /// True while the operator replaces the cluster. The nemesis then destroys no data and adds no
+    /// server, because the new cluster may have only one copy of the data.
     pub(super) is_replacing_cluster: bool,
-    /// True during an outage without an operator: a server that exits after its removal is not started again.
+    /// True during an outage without an operator: a server that exits after its removal is not
+    /// started again.
     pub(super) lacks_operator: bool,
-    /// True if a busy link never gets its second connection for urgent messages, so that no message overtakes another.
+    /// True if a busy link never gets its second connection for urgent messages, so that no message
+    /// overtakes another.
     pub(super) lacks_second_links: bool,
 }
 
 impl SimWorld {
-    /// Creates the world of a run, and schedules the first starts of the machines and the first steps of the clients.
-    pub(super) fn new(sessions: Vec<Box<dyn ClientSession>>, plan: RunPlan, trace: RunTrace) -> SimWorld {
+    /// Creates the world of a run, and schedules the first starts of the machines and the first
+    /// steps of the clients.
+    pub(super) fn new(
+        sessions: Vec<Box<dyn ClientSession>>,
+        plan: RunPlan,
+        trace: RunTrace,
+    ) -> SimWorld {
         let mut world = SimWorld {
             now_us: START_US,
             hosts: Vec::new(),
             network: SimNetwork::new(&plan),
             workload: ClientWorkload::new(&plan, START_US),
             sessions: SessionSet::new(sessions, plan.users),
-            invariants: InvariantChecker::new(plan.voter_floor(), plan.faults.contains(&FaultKind::Skew)),
+            invariants: InvariantChecker::new(
+                plan.voter_floor(),
+                plan.faults.contains(&FaultKind::Skew),
+            ),
             invariants_of_copies: None,
             trace,
             counters: RunCounters::default(),
@@ -237,7 +260,9 @@ impl SimWorld {
             is_replacing_cluster: false,
             lacks_operator: false,
             lacks_second_links: false,
-            rollout: plan.finalize_after_ms.map_or(RolloutStage::Reversible, |_| RolloutStage::MayFinalize),
+            rollout: plan
+                .finalize_after_ms
+                .map_or(RolloutStage::Reversible, |_| RolloutStage::MayFinalize),
             plan,
         };
 
@@ -290,7 +315,8 @@ impl SimWorld {
         self.run_until(self.now_us + duration_us)
     }
 
-    /// Returns the deadline of a liveness check that allows `limit_us` from now. The limit is scaled up in runs with slow machines.
+    /// Returns the deadline of a liveness check that allows `limit_us` from now. The limit is
+    /// scaled up in runs with slow machines.
     pub(super) fn deadline_us(&self, limit_us: u64) -> u64 {
         self.now_us + limit_us * self.plan.speeds.timeout_factor()
     }
@@ -308,15 +334,21 @@ impl SimWorld {
         match event {
             WorldEvent::Iteration { host, process_id } => self.run_iteration(host, process_id),
             WorldEvent::IterationDone { host, process_id, actions } => {
-                actions.into_iter().for_each(|action| self.execute_action(host, process_id, action));
+                actions
+                    .into_iter()
+                    .for_each(|action| self.execute_action(host, process_id, action));
             }
             WorldEvent::Timer { host, process_id } => self.on_timer(host, process_id),
             WorldEvent::Arrive { host, process_id, input } => self.deliver(host, process_id, input),
             WorldEvent::Dial { host, process_id, peer } => self.dial(host, process_id, peer),
             WorldEvent::Hello { host, peer } => self.on_hello(host, peer),
-            WorldEvent::LinkEnds { host, process_id, peer, attempt } => self.on_link_end(host, process_id, peer, attempt),
+            WorldEvent::LinkEnds { host, process_id, peer, attempt } => {
+                self.on_link_end(host, process_id, peer, attempt)
+            }
             WorldEvent::Start { host } => self.start(host),
-            WorldEvent::AdvanceStartup { host, process_id } => self.advance_startup(host, process_id),
+            WorldEvent::AdvanceStartup { host, process_id } => {
+                self.advance_startup(host, process_id)
+            }
             WorldEvent::GraceEnds { host, process_id } => {
                 if self.hosts[host].process_id == process_id {
                     self.kill(host);
@@ -332,7 +364,8 @@ impl SimWorld {
         }
     }
 
-    /// Delivers an input to the process of a machine. With `process_id`, the input is dropped if that process has ended.
+    /// Delivers an input to the process of a machine. With `process_id`, the input is dropped if
+    /// that process has ended.
     fn deliver(&mut self, host: usize, process_id: Option<u32>, input: ProcessInput) {
         if process_id.is_some_and(|process_id| process_id != self.hosts[host].process_id) {
             return;
@@ -372,7 +405,8 @@ impl SimWorld {
     /// Schedules an event-loop iteration of a machine's process, unless one is already scheduled.
     pub(super) fn schedule_iteration(&mut self, host: usize) {
         let delay_us = self.prng.below(MAX_ITERATION_DELAY_US);
-        let SimHost { process_id, is_iteration_scheduled, paused_until_us, .. } = &mut self.hosts[host];
+        let SimHost { process_id, is_iteration_scheduled, paused_until_us, .. } =
+            &mut self.hosts[host];
         if !*is_iteration_scheduled {
             *is_iteration_scheduled = true;
             let at_us = (self.now_us + delay_us).max(*paused_until_us);
@@ -381,13 +415,15 @@ impl SimWorld {
     }
 
     fn on_timer(&mut self, host: usize, process_id: u32) {
-        if self.hosts[host].process_id == process_id && self.hosts[host].timer_at_us <= self.now_us {
+        if self.hosts[host].process_id == process_id && self.hosts[host].timer_at_us <= self.now_us
+        {
             self.hosts[host].timer_at_us = u64::MAX;
             self.schedule_iteration(host);
         }
     }
 
-    /// Runs one event-loop iteration of a process, and schedules its actions for the time at which its simulated work ends.
+    /// Runs one event-loop iteration of a process, and schedules its actions for the time at which
+    /// its simulated work ends.
     fn run_iteration(&mut self, host_id: usize, process_id: u32) {
         let host = &mut self.hosts[host_id];
         if host.process_id != process_id {
@@ -420,7 +456,11 @@ impl SimWorld {
         };
         server.run(&mut ctx);
 
-        let unit_us = self.plan.work_us.min(if ctx.is_liveness_phase { MAX_LIVENESS_WORK_US } else { u64::MAX });
+        let unit_us = self.plan.work_us.min(if ctx.is_liveness_phase {
+            MAX_LIVENESS_WORK_US
+        } else {
+            u64::MAX
+        });
         let actions = ctx.actions;
         let work_us = ctx.work * unit_us * speeds.core_parts.max(1);
         host.busy_until_us = self.now_us + work_us;
@@ -444,7 +484,9 @@ impl SimWorld {
         match action {
             ProcessAction::Send { to, bytes, kind } => {
                 self.send(host, to, bytes, kind);
-                if !matches!(kind, DeliveryKind::Consensus | DeliveryKind::Urgent) && self.hosts[host].crashes_left > 0 {
+                if !matches!(kind, DeliveryKind::Consensus | DeliveryKind::Urgent)
+                    && self.hosts[host].crashes_left > 0
+                {
                     self.crash_again(host);
                 }
             }
@@ -469,7 +511,10 @@ impl SimWorld {
                 self.schedule(0, WorldEvent::Reply { request, reply });
             }
             ProcessAction::Schedule { after_us, input } => {
-                self.schedule(after_us, WorldEvent::Arrive { host, process_id: Some(process_id), input });
+                self.schedule(
+                    after_us,
+                    WorldEvent::Arrive { host, process_id: Some(process_id), input },
+                );
             }
             ProcessAction::Healed => self.on_healed(host),
             ProcessAction::Rejoined(quarantines) => self.on_rejoined(host, quarantines),
@@ -481,7 +526,9 @@ impl SimWorld {
         self.log(|| format!("n{} exits: {exit:?}", host + 1));
         match exit {
             ExitReason::Drained => self.on_drained(host),
-            ExitReason::Ended { reason, is_requested } => self.on_replica_shutdown(host, &reason, is_requested),
+            ExitReason::Ended { reason, is_requested } => {
+                self.on_replica_shutdown(host, &reason, is_requested)
+            }
             ExitReason::Corrupt { is_on_disk } => {
                 if !is_on_disk {
                     self.counters.diverged_stores += 1;
@@ -496,7 +543,8 @@ impl SimWorld {
         }
     }
 
-    /// Stops counting a server as faulty in the fault atlas if it has repaired its files, or if no configuration that may be in force contains it any more.
+    /// Stops counting a server as faulty in the fault atlas if it has repaired its files, or if no
+    /// configuration that may be in force contains it any more.
     pub(super) fn refresh_atlas(&mut self) {
         self.detect_repairs();
         let in_play = self.invariants.possible_configurations();
@@ -505,7 +553,8 @@ impl SimWorld {
         gone.into_iter().for_each(|id| self.atlas.clear_faulty(id));
     }
 
-    /// Returns the machine of the leader. If several servers claim to lead, returns the one with the highest term.
+    /// Returns the machine of the leader. If several servers claim to lead, returns the one with
+    /// the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let summary =
             |host: &SimHost| host.server().map(|server| server.service.replica().raft().summary());

@@ -1,16 +1,17 @@
-//! The commands with which the simulated operator saves, restores, copies and deletes the data directory of a machine.
+//! The commands with which the simulated operator saves, restores, copies and deletes the data
+//! directory of a machine.
 
 use std::io::Cursor;
 
 use bytes::Bytes;
 
 use super::SimWorld;
-use crate::disk::{FaultAtlas, LogTip, DirImage, RestoredBackup};
+use crate::disk::{DirImage, FaultAtlas, LogTip, RestoredBackup};
 use crate::invariants::{ClusterPoint, ClusterRecords, Seen};
 use mokv::backup::{self, BackupFormat, RestoreTarget};
 use mokv::replica::lifecycle::startup::{self, MemberDir, RebuiltStore};
-use mokv::storage::{FileName, DurableStorage, read_intact_parts, salvage};
-use mokv::types::{RevisionBump, Entry, Index, NodeId, MemberEntry};
+use mokv::storage::{DurableStorage, FileName, read_intact_parts, salvage};
+use mokv::types::{Entry, Index, MemberEntry, NodeId, RevisionBump};
 
 /// A backup file, and the position in its cluster's log at which it was taken.
 #[derive(Clone, Debug)]
@@ -26,13 +27,15 @@ pub(crate) struct SimRestore {
     target: RestoreTarget,
     /// The value of `--bump-revision` for `mokv snapshot restore` or `etcdutl`.
     min_bump: u64,
-    /// Identifies the cluster that this restore creates, by its number among the run's bootstraps, restores and forced recoveries.
+    /// Identifies the cluster that this restore creates, by its number among the run's bootstraps,
+    /// restores and forced recoveries.
     pub(crate) cluster_origin: usize,
     /// The machines in the `--initial-cluster` of `etcdutl`. Empty for `mokv snapshot restore`.
     initial_cluster: Vec<usize>,
 }
 
-/// Copies of the data directories of all machines at one point in time, with the simulator's records of that time.
+/// Copies of the data directories of all machines at one point in time, with the simulator's
+/// records of that time.
 #[derive(Debug)]
 pub(crate) struct ClusterImage {
     /// The files of each machine, and the node id that they contain.
@@ -61,11 +64,20 @@ impl SimRestore {
         SimRestore { target: RestoreTarget { memory_bytes: 0, ..self.target }, ..self.clone() }
     }
 
-    fn restore_in_memory(&self, unix_ms: u64, listed: usize, others: Vec<MemberEntry>) -> RestoredBackup {
-        let target = RestoreTarget { bump: RevisionBump { min_increase: self.min_bump, unix_ms }, ..self.target };
+    fn restore_in_memory(
+        &self,
+        unix_ms: u64,
+        listed: usize,
+        others: Vec<MemberEntry>,
+    ) -> RestoredBackup {
+        let target = RestoreTarget {
+            bump: RevisionBump { min_increase: self.min_bump, unix_ms },
+            ..self.target
+        };
         let file = Cursor::new(self.backup.file.clone());
         let quiet = |_, _, _| {};
-        let backup = backup::VerifiedBackup::open(file, false, usize::MAX, &quiet).expect("it is intact");
+        let backup =
+            backup::VerifiedBackup::open(file, false, usize::MAX, &quiet).expect("it is intact");
         let origin = backup.origin(&target);
         let parts = backup.restore(&target, quiet).and_then(|(_, parts)| parts.collect());
         let parts = parts.expect("a backup of mökv is never refused");
@@ -74,7 +86,8 @@ impl SimRestore {
 }
 
 impl SimWorld {
-    /// Saves the data of a machine, as `mokv snapshot save --data-dir` does. Returns `None` if the machine has no data, or its data is corrupt.
+    /// Saves the data of a machine, as `mokv snapshot save --data-dir` does. Returns `None` if the
+    /// machine has no data, or its data is corrupt.
     pub(crate) fn save_backup(&self, host_id: usize) -> Option<SimBackup> {
         let files = self.hosts[host_id].disk.files();
         let recovered = DurableStorage::open(files, self.plan.segment_bytes).ok()??;
@@ -84,7 +97,8 @@ impl SimWorld {
         (index > Index(0)).then(|| SimBackup::new(state, source))
     }
 
-    /// Saves the last intact state in a folder that may be corrupt, as `mokv snapshot save --salvage` does.
+    /// Saves the last intact state in a folder that may be corrupt, as
+    /// `mokv snapshot save --salvage` does.
     pub(crate) fn salvage(&self, host_id: usize, dir: &str) -> Option<SimBackup> {
         let disk = &self.hosts[host_id].disk;
         let files = disk.folder(dir);
@@ -104,40 +118,59 @@ impl SimWorld {
         Some(SimBackup::new(state, source))
     }
 
-    /// Prepares a restore, and announces it to the invariant checker. `listed` has the machines in the `--initial-cluster` of `etcdutl`. If it is empty, the restore is by `mokv snapshot restore`, which also bumps the revision.
+    /// Prepares a restore, and announces it to the invariant checker. `listed` has the machines in
+    /// the `--initial-cluster` of `etcdutl`. If it is empty, the restore is by
+    /// `mokv snapshot restore`, which also bumps the revision.
     pub(crate) fn prepare_restore(&mut self, backup: SimBackup, listed: &[usize]) -> SimRestore {
         let members = if listed.is_empty() { self.plan.bootstrap_expect() } else { listed.len() };
-        let cluster_origin = self.invariants.expect_restore(backup.source, members, listed.is_empty());
+        let cluster_origin =
+            self.invariants.expect_restore(backup.source, members, listed.is_empty());
         let target = RestoreTarget::unlimited(BackupFormat::Mokv);
         let listed = listed.to_vec();
         let min_bump = if listed.is_empty() { RevisionBump::DEFAULT_MIN_INCREASE } else { 0 };
         SimRestore { backup, target, min_bump, cluster_origin, initial_cluster: listed }
     }
 
-    /// Prepares an `etcdutl snapshot restore --bump-revision`. Each server raises the bumped revision further, according to its own wall clock.
+    /// Prepares an `etcdutl snapshot restore --bump-revision`. Each server raises the bumped
+    /// revision further, according to its own wall clock.
     #[cfg(test)]
-    pub(crate) fn prepare_bumped_restore(&mut self, backup: SimBackup, listed: &[usize]) -> SimRestore {
+    pub(crate) fn prepare_bumped_restore(
+        &mut self,
+        backup: SimBackup,
+        listed: &[usize],
+    ) -> SimRestore {
         let cluster_origin = self.invariants.expect_restore(backup.source, listed.len(), true);
         let target = RestoreTarget::unlimited(BackupFormat::Mokv);
         let listed = listed.to_vec();
-        SimRestore { backup, target, min_bump: RevisionBump::DEFAULT_MIN_INCREASE, cluster_origin, initial_cluster: listed }
+        SimRestore {
+            backup,
+            target,
+            min_bump: RevisionBump::DEFAULT_MIN_INCREASE,
+            cluster_origin,
+            initial_cluster: listed,
+        }
     }
 
-    /// Prepares a `mokv snapshot restore --bump-revision=0`, which keeps the revision and the history.
+    /// Prepares a `mokv snapshot restore --bump-revision=0`, which keeps the revision and the
+    /// history.
     #[cfg(test)]
     pub(crate) fn prepare_restore_with_history(&mut self, backup: SimBackup) -> SimRestore {
-        let cluster_origin = self.invariants.expect_restore(backup.source, self.plan.bootstrap_expect(), false);
+        let cluster_origin =
+            self.invariants.expect_restore(backup.source, self.plan.bootstrap_expect(), false);
         let target = RestoreTarget::unlimited(BackupFormat::Mokv);
         SimRestore { backup, target, min_bump: 0, cluster_origin, initial_cluster: Vec::new() }
     }
 
     /// Runs `mokv snapshot restore`, which may fail or crash. Returns whether it has succeeded.
     pub(crate) fn restore(&mut self, host_id: usize, restore: &SimRestore) -> bool {
-        let backup = restore.restore_in_memory(self.hosts[host_id].clock.wall_ms(self.now_us), 0, Vec::new()).open();
+        let backup = restore
+            .restore_in_memory(self.hosts[host_id].clock.wall_ms(self.now_us), 0, Vec::new())
+            .open();
         let seed = self.prng.next_u64();
         let options = self.hosts[host_id].start_options(&self.plan);
         self.hosts[host_id].restore_origin = Some(restore.cluster_origin);
-        let result = self.with_data_dir(host_id, |dir| startup::restore(dir, &options, backup, seed));
+        let result =
+            self.with_data_dir(host_id, |dir| startup::restore(dir, &options, backup, seed));
         self.log(|| format!("n{} is restored: {result:?}", host_id + 1));
 
         let is_done = result.is_some_and(|outcome| outcome.is_ok());
@@ -148,7 +181,8 @@ impl SimWorld {
         is_done
     }
 
-    /// Replaces the folder `member` of a machine by the files that `etcdutl snapshot restore` writes.
+    /// Replaces the folder `member` of a machine by the files that `etcdutl snapshot restore`
+    /// writes.
     pub(crate) fn restore_as_etcdutl(&mut self, host_id: usize, restore: &SimRestore) {
         self.delete_data(host_id, "member");
         self.add_etcdutl_files(host_id, restore, "member");
@@ -165,14 +199,24 @@ impl SimWorld {
         host.start_error = None;
     }
 
-    /// Returns the contents of the etcd database that `restore` gives to one machine, with the other machines as its members.
+    /// Returns the contents of the etcd database that `restore` gives to one machine, with the
+    /// other machines as its members.
     pub(super) fn etcd_database_for(&self, host_id: usize, restore: &SimRestore) -> RestoredBackup {
-        let entry = |other: &usize| MemberEntry { id: *other as u64 + 1, ..self.hosts[*other].member_entry() };
-        let others = restore.initial_cluster.iter().filter(|other| **other != host_id).map(entry).collect();
-        restore.restore_in_memory(self.hosts[host_id].clock.wall_ms(self.now_us), restore.initial_cluster.len(), others)
+        let entry = |other: &usize| MemberEntry {
+            id: *other as u64 + 1,
+            ..self.hosts[*other].member_entry()
+        };
+        let others =
+            restore.initial_cluster.iter().filter(|other| **other != host_id).map(entry).collect();
+        restore.restore_in_memory(
+            self.hosts[host_id].clock.wall_ms(self.now_us),
+            restore.initial_cluster.len(),
+            others,
+        )
     }
 
-    /// Deletes everything in the data directory except the folder `member`, which holds the restore.
+    /// Deletes everything in the data directory except the folder `member`, which holds the
+    /// restore.
     pub(crate) fn keep_only_restore(&mut self, host_id: usize) {
         let host = &mut self.hosts[host_id];
         for path in host.disk.paths().iter().filter(|path| !path.starts_with("member")) {
@@ -187,7 +231,8 @@ impl SimWorld {
         self.delete_data(host_id, "");
     }
 
-    /// Deletes the contents of a machine's data directory if `path` is empty, or else the folder `path`, which is `member`.
+    /// Deletes the contents of a machine's data directory if `path` is empty, or else the folder
+    /// `path`, which is `member`.
     pub(crate) fn delete_data(&mut self, host_id: usize, path: &str) {
         self.log(|| format!("n{}: rm -rf DATA/{path}", host_id + 1));
         let host = &mut self.hosts[host_id];
@@ -199,7 +244,9 @@ impl SimWorld {
             host.lost_disk_count += 1;
             host.has_pending_restore = false;
             host.unresolved_until_us = 0;
-            // An emptied machine loses its permission to bootstrap, because it would create a second cluster while the others are unreachable. Only unattended procedures leave the flags unchanged.
+            // An emptied machine loses its permission to bootstrap, because it would create a
+            // second cluster while the others are unreachable. Only unattended procedures leave the
+            // flags unchanged.
             host.may_bootstrap &= !self.invariants.has_cluster() || self.invariants.is_unattended;
             if !path.is_empty() {
                 self.invariants.counts.add(Seen::EmptiedMember);
@@ -208,22 +255,26 @@ impl SimWorld {
         }
     }
 
-    /// Lifts the fence of a member whose cluster was replaced, so that it can start again. The command may fail or crash.
+    /// Lifts the fence of a member whose cluster was replaced, so that it can start again. The
+    /// command may fail or crash.
     pub(crate) fn resume(&mut self, host_id: usize) {
         let member_dir = self.hosts[host_id].disk.member_dir();
-        if let Some(Ok(true)) = self.with_data_dir(host_id, |dir| startup::resume(dir, member_dir)) {
+        if let Some(Ok(true)) = self.with_data_dir(host_id, |dir| startup::resume(dir, member_dir))
+        {
             self.invariants.counts.add(Seen::Resumed);
         }
         self.hosts[host_id].start_error = None;
     }
 
-    /// Copies the data directories of all machines. Their servers may be running, but their data must not be corrupt.
+    /// Copies the data directories of all machines. Their servers may be running, but their data
+    /// must not be corrupt.
     pub(crate) fn copy_all(&self) -> ClusterImage {
         let hosts = self.hosts.iter().map(|host| (host.disk.to_image(), host.node_id)).collect();
         ClusterImage { hosts, records: self.invariants.clone_records(), atlas: self.atlas.clone() }
     }
 
-    /// Deletes the data of all machines, and puts the copies back. If a machine keeps its data in the folder `member`, only that folder is deleted, as kubeadm does.
+    /// Deletes the data of all machines, and puts the copies back. If a machine keeps its data in
+    /// the folder `member`, only that folder is deleted, as kubeadm does.
     pub(crate) fn roll_back(&mut self, copies: ClusterImage) {
         for host_id in 0..self.hosts.len() {
             let is_in_member = self.hosts[host_id].disk.member_dir() == MemberDir::EtcdSubdir;

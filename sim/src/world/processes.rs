@@ -1,8 +1,8 @@
 //! Adds, stops and kills machines and their processes.
 
-use super::{WorldEvent, SimWorld};
+use super::{SimWorld, WorldEvent};
 use crate::clock::SimClock;
-use crate::disk::{ExpectedRecovery, DiskPlan, SimDisk};
+use crate::disk::{DiskPlan, ExpectedRecovery, SimDisk};
 use crate::host::SimHost;
 use crate::invariants::Seen;
 use crate::plan::{FaultKind, MAX_HOSTS, RunPlan};
@@ -13,13 +13,15 @@ use mokv::types::NodeId;
 const MAX_DOWNTIME_US: u64 = 5_000_000;
 /// The longest downtime of a process in a crash loop, in µs.
 const MAX_CRASH_LOOP_DELAY_US: u64 = 50_000;
-/// The longest delay of a server's first start in a managed run, in µs. It exceeds the time for which the other initial members wait, so they may bootstrap without it.
+/// The longest delay of a server's first start in a managed run, in µs. It exceeds the time for
+/// which the other initial members wait, so they may bootstrap without it.
 const MAX_FIRST_START_DELAY_US: u64 = 12_000_000;
 /// The time between the request to stop and the kill of a process that has not exited, in µs.
 const GRACE_US: u64 = 5_000_000;
 
 impl SimWorld {
-    /// Adds a machine without data, and schedules the start of its process. Returns its id, or `None` if the run has the most machines already.
+    /// Adds a machine without data, and schedules the start of its process. Returns its id, or
+    /// `None` if the run has the most machines already.
     pub(crate) fn add_host(&mut self) -> Option<usize> {
         let host_id = (self.hosts.len() < MAX_HOSTS).then(|| self.create_host())?;
         let is_late =
@@ -63,7 +65,9 @@ impl SimWorld {
         self.burst(host_id);
     }
 
-    /// Cuts the power of a machine. If its disk has corruption that recovery must detect, only kills the process: a power loss could drop the corrupted file, and nothing would be left to detect.
+    /// Cuts the power of a machine. If its disk has corruption that recovery must detect, only
+    /// kills the process: a power loss could drop the corrupted file, and nothing would be left to
+    /// detect.
     pub(crate) fn lose_power(&mut self, host_id: usize) {
         if self.hosts[host_id].expected_recovery == Some(ExpectedRecovery::Detect) {
             return self.kill(host_id);
@@ -85,7 +89,9 @@ impl SimWorld {
     /// Returns whether the process of a machine has applied entries that are not on its disk.
     pub(crate) fn is_ahead_of_disk(&self, host_id: usize) -> bool {
         let server = self.hosts[host_id].server();
-        server.is_some_and(|server| self.invariants.is_ahead_of_disk(server.id, server.service.replica()))
+        server.is_some_and(|server| {
+            self.invariants.is_ahead_of_disk(server.id, server.service.replica())
+        })
     }
 
     /// Restarts a server that has left its cluster, with the same settings.
@@ -94,11 +100,13 @@ impl SimWorld {
         self.start_later(host_id);
     }
 
-    /// Returns whether a machine with an empty disk would soon discover its cluster: another member runs, is not paused, and can be resolved.
+    /// Returns whether a machine with an empty disk would soon discover its cluster: another member
+    /// runs, is not paused, and can be resolved.
     pub(crate) fn can_discover_cluster(&self, host_id: usize) -> bool {
         self.hosts.iter().any(|other| {
-            let is_member =
-                other.server().is_some_and(|server| server.cluster().is_some() && !server.is_stopping());
+            let is_member = other
+                .server()
+                .is_some_and(|server| server.cluster().is_some() && !server.is_stopping());
             other.id != host_id
                 && is_member
                 && other.paused_until_us.max(other.unresolved_until_us) <= self.now_us
@@ -139,11 +147,13 @@ impl SimWorld {
         self.burst(0);
     }
 
-    /// Returns whether the data of a machine may be corrupted or wiped, so that an intact copy of all acknowledged data remains.
+    /// Returns whether the data of a machine may be corrupted or wiped, so that an intact copy of
+    /// all acknowledged data remains.
     pub(crate) fn may_lose_data(&self, host_id: usize) -> bool {
         let Some(id) = self.hosts[host_id].node_id else { return false };
 
-        // A voter whose id is on no disk counts as faulty. This happens if a healing server was admitted as a learner and promoted, but crashed before it stored its new id.
+        // A voter whose id is on no disk counts as faulty. This happens if a healing server was
+        // admitted as a learner and promoted, but crashed before it stored its new id.
         let in_play = self.invariants.possible_configurations();
         let has_no_disk = |id: &&NodeId| self.hosts.iter().all(|host| host.node_id != Some(**id));
         let mut atlas = self.atlas.clone();
@@ -166,7 +176,8 @@ impl SimWorld {
         self.hosts[host_id].node_id.is_some_and(|id| in_play.iter().any(|known| known.contains(id)))
     }
 
-    /// Records that the data of a machine was corrupted. If it is `beyond_repair`, the server counts as faulty and may lose its vote.
+    /// Records that the data of a machine was corrupted. If it is `beyond_repair`, the server
+    /// counts as faulty and may lose its vote.
     pub(crate) fn record_corruption(&mut self, host_id: usize, beyond_repair: bool) {
         if let (true, Some(id)) = (beyond_repair, self.hosts[host_id].node_id) {
             self.atlas.mark_faulty(id);
@@ -184,18 +195,23 @@ impl SimWorld {
         self.deliver(host, None, input);
     }
 
-    /// Stops a process as a rollout does: it gets a grace period to transfer leadership and to finish its requests. A process that is still starting is killed.
+    /// Stops a process as a rollout does: it gets a grace period to transfer leadership and to
+    /// finish its requests. A process that is still starting is killed.
     pub(crate) fn stop(&mut self, host: usize) {
         if self.hosts[host].server().is_none() {
             return self.kill(host);
         }
         let process_id = self.hosts[host].process_id;
         self.send_input(host, ProcessInput::Stop);
-        self.schedule(GRACE_US * self.plan.speeds.timeout_factor(), WorldEvent::GraceEnds { host, process_id });
+        self.schedule(
+            GRACE_US * self.plan.speeds.timeout_factor(),
+            WorldEvent::GraceEnds { host, process_id },
+        );
     }
 }
 
-/// Returns the base latencies and error rates of a machine's disk, without the slowdowns and hangs that the nemesis injects.
+/// Returns the base latencies and error rates of a machine's disk, without the slowdowns and hangs
+/// that the nemesis injects.
 fn disk_plan(plan: &RunPlan, host: usize) -> DiskPlan {
     let odds = |fault, one_in| plan.has(fault).then_some(one_in);
     DiskPlan {

@@ -1,6 +1,9 @@
-//! Chooses the release that each process runs, to simulate an operator who upgrades, rolls back and finalizes.
+//! Chooses the release that each process runs, to simulate an operator who upgrades, rolls back and
+//! finalizes.
 //!
-//! With [`FaultKind::Upgrade`], servers of [`OLD_FORMAT`] bootstrap the cluster. Until the faults end, each later start may run either release, except that a disk in the new format always gets the new release.
+//! With [`FaultKind::Upgrade`], servers of [`OLD_FORMAT`] bootstrap the cluster. Until the faults
+//! end, each later start may run either release, except that a disk in the new format always gets
+//! the new release.
 
 use super::SimWorld;
 use crate::plan::{FaultKind, OLD_FORMAT};
@@ -15,7 +18,8 @@ const ROLLBACK_ONE_IN: u64 = 3;
 /// The stage of a rolling upgrade, which determines whether a rollback must be possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RolloutStage {
-    /// The upgrade cannot have been finalized, so the previous release must be able to open every disk.
+    /// The upgrade cannot have been finalized, so the previous release must be able to open every
+    /// disk.
     Reversible,
     /// An operator has requested to finalize the upgrade, or the leader may finalize it by itself.
     MayFinalize,
@@ -29,13 +33,15 @@ impl SimWorld {
         let is_old = self.plan.has(FaultKind::Upgrade)
             && self.rollout < RolloutStage::Complete
             && self.check_rollback(host_id)
-            && (self.invariants.upgrade_revision().is_none() || self.prng.below(ROLLBACK_ONE_IN) == 0);
+            && (self.invariants.upgrade_revision().is_none()
+                || self.prng.below(ROLLBACK_ONE_IN) == 0);
         let host = &mut self.hosts[host_id];
         host.latest_format =
             host.pinned_format.unwrap_or(if is_old { OLD_FORMAT } else { StoreFormat::LATEST });
     }
 
-    /// Returns whether the previous release can open a machine's disk. Reports a violation if it cannot, although the upgrade cannot have been finalized.
+    /// Returns whether the previous release can open a machine's disk. Reports a violation if it
+    /// cannot, although the upgrade cannot have been finalized.
     pub(crate) fn check_rollback(&mut self, host_id: usize) -> bool {
         let is_readable = is_readable_by(OLD_FORMAT, self.hosts[host_id].disk.files());
         if !is_readable && self.rollout == RolloutStage::Reversible {
@@ -51,13 +57,15 @@ impl SimWorld {
         self.send_input(host_id, ProcessInput::FinalizeUpgrade);
     }
 
-    /// Returns whether the run has an upgrade, and the last process of a machine was started with the previous release.
+    /// Returns whether the run has an upgrade, and the last process of a machine was started with
+    /// the previous release.
     pub(crate) fn has_previous_release(&self, host_id: usize) -> bool {
         self.plan.has(FaultKind::Upgrade) && self.hosts[host_id].latest_format < StoreFormat::LATEST
     }
 }
 
-/// Returns whether the release whose latest format is `format` can open a disk. From format 3 on, each new format raises the file versions of both the log and the snapshots by one.
+/// Returns whether the release whose latest format is `format` can open a disk. From format 3 on,
+/// each new format raises the file versions of both the log and the snapshots by one.
 fn is_readable_by(format: StoreFormat, disk: &impl DiskReader) -> bool {
     let later_formats = u32::from(StoreFormat::LATEST.0 - format.0);
     let is_known = |(file, version)| match file {

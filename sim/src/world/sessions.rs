@@ -1,13 +1,14 @@
-//! Carries the calls that are not in the linearizability history: those of the stateful client sessions, and scripted calls of scenarios and liveness checks.
+//! Carries the calls that are not in the linearizability history: those of the stateful client
+//! sessions, and scripted calls of scenarios and liveness checks.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use bytes::Bytes;
 
-use super::{WorldEvent, SimWorld};
+use super::{SimWorld, WorldEvent};
 use crate::keyring::ClientKeyring;
-use crate::rpc::{SimCredential, CallEvent, SimCall};
+use crate::rpc::{CallEvent, SimCall, SimCredential};
 use crate::server::ProcessInput;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::workload::SimRequestId;
@@ -18,7 +19,8 @@ const CALL_TIMEOUT_US: u64 = 30_000_000;
 /// The interval at which the simulator checks whether a scripted call has ended, in µs.
 const POLL_US: u64 = 2_000;
 
-/// A simulated client with state, such as a watcher. It checks its own responses, and reports violations to the world.
+/// A simulated client with state, such as a watcher. It checks its own responses, and reports
+/// violations to the world.
 pub(crate) trait ClientSession: Debug {
     /// Takes a random step. Returns the time until the session's next step, in µs.
     fn act(&mut self, world: &mut SimWorld) -> u64;
@@ -26,7 +28,8 @@ pub(crate) trait ClientSession: Debug {
     /// Handles a response message or the end of one of the session's calls.
     fn receive(&mut self, request: SimRequestId, reply: CallEvent, world: &mut SimWorld);
 
-    /// Returns a violation if the session still waits for a response that the cluster should have sent.
+    /// Returns a violation if the session still waits for a response that the cluster should have
+    /// sent.
     fn check_served(&self, world: &SimWorld) -> Result<(), PropertyViolation>;
 }
 
@@ -35,7 +38,8 @@ pub(crate) trait ClientSession: Debug {
 pub(crate) enum SessionPhase {
     /// Sessions take random steps.
     Active,
-    /// Sessions wait for their outstanding events and locks, and begin nothing new. All clients read fast.
+    /// Sessions wait for their outstanding events and locks, and begin nothing new. All clients
+    /// read fast.
     Settling,
     /// Sessions cancel their remaining calls.
     Closed,
@@ -69,7 +73,8 @@ impl SessionSet {
 }
 
 impl SimWorld {
-    /// Draws the credential of a call. After the fault phase it is always root's, because no call may be rejected then.
+    /// Draws the credential of a call. After the fault phase it is always root's, because no call
+    /// may be rejected then.
     pub(crate) fn draw_credential(&mut self) -> SimCredential {
         match self.sessions.phase {
             SessionPhase::Active => self.sessions.keyring.draw(&mut self.prng),
@@ -77,13 +82,15 @@ impl SimWorld {
         }
     }
 
-    /// Opens a call of a session on a random machine, with a random credential. Returns the machine and the call.
+    /// Opens a call of a session on a random machine, with a random credential. Returns the machine
+    /// and the call.
     pub(crate) fn open_for(&mut self, session: usize, request: Request) -> (usize, SimRequestId) {
         let caller = self.draw_credential();
         self.open_as(session, caller, request)
     }
 
-    /// Opens a call of a session on a random machine, with the credential `caller`. Returns the machine and the call.
+    /// Opens a call of a session on a random machine, with the credential `caller`. Returns the
+    /// machine and the call.
     pub(crate) fn open_as(
         &mut self,
         session: usize,
@@ -92,7 +99,11 @@ impl SimWorld {
     ) -> (usize, SimRequestId) {
         let host = self.prng.below(self.hosts.len() as u64) as usize;
         let rpc = SimCall::new(session as u8, request).with_credential(caller);
-        let rpc = if self.sessions.phase == SessionPhase::Active { rpc.randomize(&mut self.prng) } else { rpc };
+        let rpc = if self.sessions.phase == SessionPhase::Active {
+            rpc.randomize(&mut self.prng)
+        } else {
+            rpc
+        };
         let call = self.connect(host, rpc);
         self.sessions.owners.insert(call, session);
         (host, call)
@@ -116,8 +127,12 @@ impl SimWorld {
         matches!(self.sessions.scripted[&call].last(), Some(CallEvent::End(_)))
     }
 
-    /// Runs the simulation until a scripted call ends. Returns its first message or its error, or a violation if it does not end in time.
-    pub(crate) fn wait_for_call(&mut self, call: SimRequestId) -> Result<Result<Bytes, Error>, PropertyViolation> {
+    /// Runs the simulation until a scripted call ends. Returns its first message or its error, or a
+    /// violation if it does not end in time.
+    pub(crate) fn wait_for_call(
+        &mut self,
+        call: SimRequestId,
+    ) -> Result<Result<Bytes, Error>, PropertyViolation> {
         for _ in 0..CALL_TIMEOUT_US * self.plan.speeds.timeout_factor() / POLL_US {
             match &self.sessions.scripted[&call][..] {
                 [.., CallEvent::End(Err(error))] => return Ok(Err(error.clone())),
@@ -148,7 +163,8 @@ impl SimWorld {
         self.schedule(after_us, WorldEvent::Session(number));
     }
 
-    /// Passes an event of a call to the session that owns the call, or stores it if the call is scripted.
+    /// Passes an event of a call to the session that owns the call, or stores it if the call is
+    /// scripted.
     pub(super) fn on_call_event(&mut self, request: SimRequestId, reply: CallEvent) {
         let owner = match &reply {
             CallEvent::Message(message) => {

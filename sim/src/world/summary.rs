@@ -1,7 +1,7 @@
 //! Writes the final state of every machine to the trace at the end of a run.
 
 use super::SimWorld;
-use crate::host::{SimHost, ProcessState};
+use crate::host::{ProcessState, SimHost};
 use crate::server::SimServer;
 
 impl SimWorld {

@@ -1,24 +1,34 @@
-//! Appends the segments that the `SegmentBuilder` has built to the log in the bucket, one at a time.
+//! Appends the segments that the `SegmentBuilder` has built to the log in the bucket, one at a
+//! time.
 //!
 //! ```text
 //!   builder ──> spool, while the bucket is slow ──> pending ── create ──> tip (last segment) of the log
 //! ```
 //!
-//! Several archivers may write the same log. A segment is created only if its name is free, so one of them wins each position. An archiver that loses reads the winner's segment, compares it with its own, and continues after it.
+//! Several archivers may write the same log. A segment is created only if its name is free, so one
+//! of them wins each position. An archiver that loses reads the winner's segment, compares it with
+//! its own, and continues after it.
 //!
-//! The winner's segment may begin a new epoch, because the winner had to reconnect to the source cluster. The loser joins that epoch only if its own watch still gets a probe response afterwards, which proves that the cluster was not replaced. Otherwise the loser begins a new epoch too.
+//! The winner's segment may begin a new epoch, because the winner had to reconnect to the source
+//! cluster. The loser joins that epoch only if its own watch still gets a probe response
+//! afterwards, which proves that the cluster was not replaced. Otherwise the loser begins a new
+//! epoch too.
 
 use bytes::Bytes;
 
 use super::clock::ClockReading;
-use super::segment_builder::{DIFFERENT_CLUSTER, DIFFERENT_EVENTS, SegmentBuilder, DivergenceReason, LOWER_REVISION};
 use super::layout::AppendOutcome;
-use super::segment::{ArchivedRevision, ArchiveSegmentHeader, ArchiveSegment};
+use super::segment::{ArchiveSegment, ArchiveSegmentHeader, ArchivedRevision};
+use super::segment_builder::{
+    DIFFERENT_CLUSTER, DIFFERENT_EVENTS, DivergenceReason, LOWER_REVISION, SegmentBuilder,
+};
 use super::start::ArchiverEndReason;
 
-/// The minimum interval between two segments that are not full. It limits the cost, since buckets charge for each request.
+/// The minimum interval between two segments that are not full. It limits the cost, since buckets
+/// charge for each request.
 const SEGMENT_INTERVAL_MS: u64 = 1000;
-/// The delay before a hole (a range of missed revisions) is recorded. Another archiver may be about to store those revisions.
+/// The delay before a hole (a range of missed revisions) is recorded. Another archiver may be about
+/// to store those revisions.
 const HOLE_DELAY_MS: u64 = 3000;
 const RETRY_PAUSE_MS: u64 = 500;
 
@@ -31,13 +41,16 @@ pub trait SegmentSpool {
     fn pop(&mut self) -> Option<Bytes>;
 }
 
-/// States whether this archiver's watch is known to follow the same history as the last stored segment.
+/// States whether this archiver's watch is known to follow the same history as the last stored
+/// segment.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum LineageCheck {
     /// The history is the same, so the next segment continues the current epoch.
     #[default]
     Confirmed,
-    /// Another archiver began a new epoch, which this one read at the given monotonic time. Storing pauses until a later probe shows that the own source is still alive; the state then becomes `Confirmed`.
+    /// Another archiver began a new epoch, which this one read at the given monotonic time. Storing
+    /// pauses until a later probe shows that the own source is still alive; the state then becomes
+    /// `Confirmed`.
     AwaitingProbe(u64),
     /// The history may differ, so the next segment begins a new epoch.
     Unproven,
@@ -55,7 +68,9 @@ pub(super) struct SegmentAppender {
     close_after_ms: u64,
     /// The oldest segment that is not stored yet, as the `SegmentBuilder` built it.
     pending: Option<ArchiveSegment>,
-    /// The pending segment with its final header, from the first attempt to store it on. A retry must send the same bytes, so that it recognizes its own object if the earlier attempt succeeded.
+    /// The pending segment with its final header, from the first attempt to store it on. A retry
+    /// must send the same bytes, so that it recognizes its own object if the earlier attempt
+    /// succeeded.
     attempt: Option<ArchiveSegment>,
     is_storing: bool,
     store_after_ms: u64,
@@ -63,13 +78,16 @@ pub(super) struct SegmentAppender {
     pub(super) tip: Option<ArchiveSegmentHeader>,
     /// The time at which this archiver learned that the last revision of `tip` is stored.
     tip_seen_ms: u64,
-    /// The last segment in the bucket, if another archiver stored it. Own segments are compared with it.
+    /// The last segment in the bucket, if another archiver stored it. Own segments are compared
+    /// with it.
     foreign_tip: Option<ArchiveSegment>,
-    /// The number of own segments that are in the bucket, whichever archiver stored their revisions.
+    /// The number of own segments that are in the bucket, whichever archiver stored their
+    /// revisions.
     pub(super) stored_count: u64,
     /// The last revision of the segments that `stored_count` counts.
     pub(super) stored_revision: u64,
-    /// The lineage (see `SegmentBuilder::lineage`) of the pending segment, or without one that of the last completed segment.
+    /// The lineage (see `SegmentBuilder::lineage`) of the pending segment, or without one that of
+    /// the last completed segment.
     pub(super) lineage: u64,
     pub(super) lineage_check: LineageCheck,
     /// The lowest revision that a base backup may have for the current epoch's log to continue it.
@@ -81,19 +99,33 @@ pub(super) struct SegmentAppender {
 impl SegmentAppender {
     pub(super) fn starting_after(tip: Option<ArchiveSegmentHeader>) -> SegmentAppender {
         let last = tip.map_or(0, |tip| tip.extent.last_revision());
-        SegmentAppender { tip, stored_revision: last, min_base_revision: last, ..SegmentAppender::default() }
+        SegmentAppender {
+            tip,
+            stored_revision: last,
+            min_base_revision: last,
+            ..SegmentAppender::default()
+        }
     }
 
-    /// Returns true if the last call of [`next_to_store`](Self::next_to_store) found no segment to store.
+    /// Returns true if the last call of [`next_to_store`](Self::next_to_store) found no segment to
+    /// store.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_none()
     }
 
     /// Handles a probe (a read of the source's revision) by a watch of the given lineage.
     ///
-    /// Fails if the source reports a revision below one that was already archived when the probe was sent.
-    pub(super) fn on_probe(&mut self, sent_ms: u64, revision: u64, lineage: u64) -> Result<(), DivergenceReason> {
-        if sent_ms > self.tip_seen_ms && self.tip.is_some_and(|tip| revision < tip.extent.last_revision()) {
+    /// Fails if the source reports a revision below one that was already archived when the probe
+    /// was sent.
+    pub(super) fn on_probe(
+        &mut self,
+        sent_ms: u64,
+        revision: u64,
+        lineage: u64,
+    ) -> Result<(), DivergenceReason> {
+        if sent_ms > self.tip_seen_ms
+            && self.tip.is_some_and(|tip| revision < tip.extent.last_revision())
+        {
             return Err(LOWER_REVISION);
         } else if matches!(self.lineage_check, LineageCheck::AwaitingProbe(seen_ms) if sent_ms > seen_ms)
             && lineage == self.lineage
@@ -105,7 +137,9 @@ impl SegmentAppender {
 
     /// Moves closed segments from memory to the spool, until it is full.
     pub(super) fn spool(&mut self, builder: &mut SegmentBuilder, spool: &mut impl SegmentSpool) {
-        while !self.is_spool_full && let Some(segment) = builder.closed.front() {
+        while !self.is_spool_full
+            && let Some(segment) = builder.closed.front()
+        {
             if spool.push(&segment.encode()) {
                 builder.closed.pop_front();
             } else {
@@ -114,7 +148,8 @@ impl SegmentAppender {
         }
     }
 
-    /// Returns the segment to store now, if there is one. `stamp` adds the uptime clock and the retention to its header.
+    /// Returns the segment to store now, if there is one. `stamp` adds the uptime clock and the
+    /// retention to its header.
     pub(super) fn next_to_store(
         &mut self,
         now: ClockReading,
@@ -133,7 +168,8 @@ impl SegmentAppender {
                 return Ok(None);
             }
             LineageCheck::AwaitingProbe(_) => self.lineage_check = LineageCheck::Unproven,
-            // Request a segment with only a probe, so that the new epoch begins even if the source is idle.
+            // Request a segment with only a probe, so that the new epoch begins even if the source
+            // is idle.
             LineageCheck::Unproven if self.pending.is_none() => builder.probe_due_ms = 0,
             LineageCheck::Unproven | LineageCheck::Confirmed => {}
         }
@@ -146,11 +182,17 @@ impl SegmentAppender {
         if let Some(tip) = self.tip.map(|tip| tip.extent) {
             extent.begin_at(tip.end);
             extent.hole_end = extent.hole_end.max(tip.hole_end);
-            extent.complete_until_ms =
-                if extent.complete_until_ms == 0 { tip.complete_until_ms } else { extent.complete_until_ms };
-            extent.epoch = match self.lineage_check == LineageCheck::Confirmed && !extent.is_hole() {
+            extent.complete_until_ms = if extent.complete_until_ms == 0 {
+                tip.complete_until_ms
+            } else {
+                extent.complete_until_ms
+            };
+            extent.epoch = match self.lineage_check == LineageCheck::Confirmed && !extent.is_hole()
+            {
                 true => tip.epoch,
-                // A new epoch skips one number, which is reserved for a base backup that replaces the log on a full volume. The wall clock keeps the number unique even if the last segments are lost.
+                // A new epoch skips one number, which is reserved for a base backup that replaces
+                // the log on a full volume. The wall clock keeps the number unique even if the last
+                // segments are lost.
                 false => (tip.epoch.max(self.base_epoch) + 2).max(now.wall_ms),
             };
         } else {
@@ -164,7 +206,9 @@ impl SegmentAppender {
         Ok(Some(self.attempt.get_or_insert(segment).clone()))
     }
 
-    /// Sets `pending` to the own segment that follows the last stored one, if there is any. Revisions that another archiver has already stored are compared with the own ones, and then dropped.
+    /// Sets `pending` to the own segment that follows the last stored one, if there is any.
+    /// Revisions that another archiver has already stored are compared with the own ones, and then
+    /// dropped.
     fn find_pending(
         &mut self,
         now: ClockReading,
@@ -189,10 +233,11 @@ impl SegmentAppender {
             }
 
             // The two segments overlap. Different events at one revision mean different histories.
-            let mut content = pending.content_unvalidated().map_err(|_| ArchiverEndReason::Reopen)?;
-            let stored = foreign_tip
-                .content()
-                .map_err(|cause| ArchiverEndReason::LeaveTimeline(format!("the last segment is damaged: {cause}")))?;
+            let mut content =
+                pending.content_unvalidated().map_err(|_| ArchiverEndReason::Reopen)?;
+            let stored = foreign_tip.content().map_err(|cause| {
+                ArchiverEndReason::LeaveTimeline(format!("the last segment is damaged: {cause}"))
+            })?;
             let stored = stored
                 .changes
                 .iter()
@@ -208,9 +253,10 @@ impl SegmentAppender {
                 ..content.changes.len().min((tip.end.revision - own.start.revision) as usize),
             );
 
-            // A segment without new revisions is only worth storing if its last probe is clearly more recent.
-            let has_later_probe =
-                own.last_revision() == tip.last_revision() && own.complete_until_ms > tip.complete_until_ms + SEGMENT_INTERVAL_MS;
+            // A segment without new revisions is only worth storing if its last probe is clearly
+            // more recent.
+            let has_later_probe = own.last_revision() == tip.last_revision()
+                && own.complete_until_ms > tip.complete_until_ms + SEGMENT_INTERVAL_MS;
             if own.last_revision() <= tip.last_revision() && !has_later_probe {
                 self.complete_pending();
                 continue;
@@ -232,21 +278,27 @@ impl SegmentAppender {
     ) -> Result<(), ArchiverEndReason> {
         self.is_spool_full = false;
         if let Some(mut bytes) = spool.pop() {
-            let read = ArchiveSegment::take(&mut bytes).and_then(|segment| segment.verify_checksum().map(|()| segment));
+            let read = ArchiveSegment::take(&mut bytes)
+                .and_then(|segment| segment.verify_checksum().map(|()| segment));
             self.pending = Some(read.map_err(|_| ArchiverEndReason::Reopen)?);
         } else {
-            // Close without delay if a new epoch must begin. Otherwise another archiver could win every position, and the reconnect point would never be recorded.
+            // Close without delay if a new epoch must begin. Otherwise another archiver could win
+            // every position, and the reconnect point would never be recorded.
             let after_ms =
                 if self.lineage_check == LineageCheck::Confirmed { self.close_after_ms } else { 0 };
-            let is_due = builder.close_due_ms.is_some_and(|due_ms| now.mono_ms >= due_ms.max(after_ms));
+            let is_due =
+                builder.close_due_ms.is_some_and(|due_ms| now.mono_ms >= due_ms.max(after_ms));
             if builder.closed.is_empty() && is_due {
                 builder.close();
             }
             self.pending = builder.closed.pop_front();
         }
 
-        let Some(extent) = self.pending.as_ref().map(|segment| segment.header.extent) else { return Ok(()) };
-        // Until a segment is stored, its `era` field holds the lineage of the watch that produced it.
+        let Some(extent) = self.pending.as_ref().map(|segment| segment.header.extent) else {
+            return Ok(());
+        };
+        // Until a segment is stored, its `era` field holds the lineage of the watch that produced
+        // it.
         if self.lineage != extent.epoch {
             self.lineage = extent.epoch;
             self.lineage_check = LineageCheck::Unproven;
@@ -267,8 +319,13 @@ impl SegmentAppender {
         self.stored_revision = pending.header.extent.last_revision();
     }
 
-    /// Handles the result of a store request. `None` means that the outcome is unknown, so the request is retried. Returns the size of the log's new last segment, or 0 without one.
-    pub(super) fn on_store_result(&mut self, now: ClockReading, result: Option<AppendOutcome>) -> Result<u64, ArchiverEndReason> {
+    /// Handles the result of a store request. `None` means that the outcome is unknown, so the
+    /// request is retried. Returns the size of the log's new last segment, or 0 without one.
+    pub(super) fn on_store_result(
+        &mut self,
+        now: ClockReading,
+        result: Option<AppendOutcome>,
+    ) -> Result<u64, ArchiverEndReason> {
         self.is_storing = false;
         let Some(result) = result else {
             self.store_after_ms = now.mono_ms + RETRY_PAUSE_MS;
@@ -278,12 +335,19 @@ impl SegmentAppender {
         let attempt = self.attempt.take().expect("a store has ended");
         let (foreign_tip, bytes) = match result {
             AppendOutcome::Created(bytes) => (None, bytes),
-            AppendOutcome::Existing(segment, bytes) if self.tip.is_some() => (Some(*segment), bytes),
-            AppendOutcome::Existing(..) | AppendOutcome::Detached => return Err(ArchiverEndReason::Reopen),
-            AppendOutcome::Blocked(corruption) => return Err(ArchiverEndReason::LeaveTimeline(corruption.to_string())),
+            AppendOutcome::Existing(segment, bytes) if self.tip.is_some() => {
+                (Some(*segment), bytes)
+            }
+            AppendOutcome::Existing(..) | AppendOutcome::Detached => {
+                return Err(ArchiverEndReason::Reopen);
+            }
+            AppendOutcome::Blocked(corruption) => {
+                return Err(ArchiverEndReason::LeaveTimeline(corruption.to_string()));
+            }
         };
 
-        let header @ ArchiveSegmentHeader { extent, .. } = foreign_tip.as_ref().unwrap_or(&attempt).header;
+        let header @ ArchiveSegmentHeader { extent, .. } =
+            foreign_tip.as_ref().unwrap_or(&attempt).header;
         let previous = self.tip.replace(header).map(|tip| tip.extent);
         // The new segment is the first one, or follows a hole or a reconnect point.
         if previous.is_none_or(|old| (old.epoch, old.hole_end) != (extent.epoch, extent.hole_end)) {

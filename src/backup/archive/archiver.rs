@@ -1,18 +1,26 @@
-//! The state machine of an archiver, which copies a cluster's changes and base backups to one timeline.
+//! The state machine of an archiver, which copies a cluster's changes and base backups to one
+//! timeline.
 //!
 //! ```text
 //!   watch, probes ──> builder ──> appender ──> log ──┐
 //!   snapshot, on the watch's connection ─────> base ─┴─> check, as a reader ──> lag
 //! ```
 //!
-//! The driver calls [`TimelineArchiver::poll`] after each input and several times a second, and reports the
-//! result of each action. After [`ArchiverAction::End`] it drops all work, and begins with a new [`ArchiverStart`].
+//! The driver calls [`TimelineArchiver::poll`] after each input and several times a second, and
+//! reports the result of each action. After [`ArchiverAction::End`] it drops all work, and begins
+//! with a new [`ArchiverStart`].
 //!
-//! A base backup is due after a day or half the retention, whichever is shorter, and after a hole, a reconnect point or a change of users. It is also due once the log since the last base backup is larger than both that backup and 16 MiB, which bounds the replay of a restore.
+//! A base backup is due after a day or half the retention, whichever is shorter, and after a hole,
+//! a reconnect point or a change of users. It is also due once the log since the last base backup
+//! is larger than both that backup and 16 MiB, which bounds the replay of a restore.
 //!
-//! Every 30 s the archiver lists the archive as a reader would. If an object is missing that a restore of the latest state needs, the reported lag rises until a new base backup is stored.
+//! Every 30 s the archiver lists the archive as a reader would. If an object is missing that a
+//! restore of the latest state needs, the reported lag rises until a new base backup is stored.
 //!
-//! A base backup is stored only once the log has reached its revision. Otherwise, if the source were restored in between, the log could continue with another history up to that backup. The name of a base backup includes its time and a fingerprint of the users, because a change of users has no revision.
+//! A base backup is stored only once the log has reached its revision. Otherwise, if the source
+//! were restored in between, the log could continue with another history up to that backup. The
+//! name of a base backup includes its time and a fingerprint of the users, because a change of
+//! users has no revision.
 //!
 //! | if | the archiver |
 //! |---|---|
@@ -24,16 +32,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::appender::{SegmentAppender, LineageCheck, SegmentSpool, leave_timeline};
+use super::appender::{LineageCheck, SegmentAppender, SegmentSpool, leave_timeline};
 use super::clock::{ClockReading, is_before};
 use super::events::EncodedEvents;
-use super::segment_builder::{SegmentBuilder, DivergenceReason, SourceStatus};
-use super::job::{TimelineCheck, BucketJobResult, BucketJob};
-use super::layout::{BaseBackup, ArchiveError, AppendOutcome};
+use super::job::{BucketJob, BucketJobResult, TimelineCheck};
+use super::layout::{AppendOutcome, ArchiveError, BaseBackup};
 use super::merge::FAN_IN;
-use super::prune::{PruneOptions, PruneInitiator};
-use super::segment::{ArchiveSegmentHeader, ArchivePosition};
-use super::start::{ArchiverEndReason, ArchiverCarryOver, ArchiverStart};
+use super::prune::{PruneInitiator, PruneOptions};
+use super::segment::{ArchivePosition, ArchiveSegmentHeader};
+use super::segment_builder::{DivergenceReason, SegmentBuilder, SourceStatus};
+use super::start::{ArchiverCarryOver, ArchiverEndReason, ArchiverStart};
 
 const WATCH_PAUSE_MS: u64 = 100;
 /// The minimum and maximum backoff after a failed base backup. It doubles with each failure.
@@ -41,26 +49,33 @@ const BASE_PAUSES_MS: (u64, u64) = (1000, 60_000);
 const MAX_BASE_INTERVAL_MS: u64 = 24 * 3600 * 1000;
 const MAX_PRUNE_INTERVAL_MS: u64 = 3600 * 1000;
 const CHECK_INTERVAL_MS: u64 = 30_000;
-/// The interval between merges. It also applies to pruning, if the last attempt failed or the volume is still full.
+/// The interval between merges. It also applies to pruning, if the last attempt failed or the
+/// volume is still full.
 const MAINTENANCE_INTERVAL_MS: u64 = 60_000;
 const RETRY_PAUSE_MS: u64 = 1000;
-/// The minimum size of the log since the last base backup at which that size makes a new base backup due.
+/// The minimum size of the log since the last base backup at which that size makes a new base
+/// backup due.
 const MIN_LOG_BYTES: u64 = 16 << 20;
 
 /// An action that the archiver asks its driver to execute.
 #[derive(Debug)]
 pub enum ArchiverAction {
-    /// Opens a watch of all keys from this revision, or with `None` from the source's next revision. The driver then calls [`on_watch_opened`](TimelineArchiver::on_watch_opened), and [`closed`](TimelineArchiver::on_watch_closed) when the watch ends.
+    /// Opens a watch of all keys from this revision, or with `None` from the source's next
+    /// revision. The driver then calls [`on_watch_opened`](TimelineArchiver::on_watch_opened), and
+    /// [`closed`](TimelineArchiver::on_watch_closed) when the watch ends.
     Watch(Option<u64>),
     /// Cancels the watch. The driver must pass no further input from it.
     Unwatch,
-    /// Downloads a backup from the member that serves the watch. The driver then calls [`on_download`](TimelineArchiver::on_download).
+    /// Downloads a backup from the member that serves the watch. The driver then calls
+    /// [`on_download`](TimelineArchiver::on_download).
     Download,
-    /// Runs a job in the bucket. The driver passes its result to [`on_job_result`](TimelineArchiver::on_job_result).
+    /// Runs a job in the bucket. The driver passes its result to
+    /// [`on_job_result`](TimelineArchiver::on_job_result).
     Run(BucketJob),
     /// Logs a notice for the operator.
     Report(ArchiverNotice),
-    /// Ends this archiver. The driver passes the [`ArchiverCarryOver`] state on to the next [`ArchiverStart`].
+    /// Ends this archiver. The driver passes the [`ArchiverCarryOver`] state on to the next
+    /// [`ArchiverStart`].
     End(ArchiverEndReason, ArchiverCarryOver),
 }
 
@@ -69,9 +84,11 @@ pub enum ArchiverAction {
 pub enum ArchiverNotice {
     /// The revisions from the first number to the second, inclusive, could not be archived.
     Hole(u64, u64),
-    /// `--retention` changes the timeline's stored retention from the first value to the second, in milliseconds.
+    /// `--retention` changes the timeline's stored retention from the first value to the second, in
+    /// milliseconds.
     Retention(Option<u64>, u64),
-    /// An object is missing or corrupt, so the latest state cannot be restored until a new base backup is stored.
+    /// An object is missing or corrupt, so the latest state cannot be restored until a new base
+    /// backup is stored.
     Lost(ArchiveError),
     /// A new base backup has replaced the expired objects on a full volume.
     Replaced,
@@ -84,9 +101,11 @@ pub struct ArchiverStatus {
     pub stored_revision: u64,
     /// True if all revisions that were received are stored in the bucket.
     pub is_flushed: bool,
-    /// Every write that the source acknowledged before this time can be restored. `None` until one of this archiver's own probes has confirmed such a time.
+    /// Every write that the source acknowledged before this time can be restored. `None` until one
+    /// of this archiver's own probes has confirmed such a time.
     pub complete_until_ms: Option<u64>,
-    /// The time from which the archive's lag is measured, if known. It is negative if it precedes the start of the monotonic clock.
+    /// The time from which the archive's lag is measured, if known. It is negative if it precedes
+    /// the start of the monotonic clock.
     pub lag_from_ms: Option<i64>,
 }
 
@@ -107,7 +126,8 @@ impl JobTimer {
         should_start
     }
 
-    /// Marks the job as finished, and schedules the next run after `pause_ms`. An earlier due time that was set during the run is kept.
+    /// Marks the job as finished, and schedules the next run after `pause_ms`. An earlier due time
+    /// that was set during the run is kept.
     fn end(&mut self, now: ClockReading, pause_ms: u64) {
         *self = JobTimer { due_ms: self.due_ms.min(now.mono_ms + pause_ms), is_running: false };
     }
@@ -128,7 +148,8 @@ enum BaseBackupStage {
     Downloading,
     Downloaded(BaseBackup),
     Uploading(BaseBackup),
-    /// The backup is in the bucket, but is only relied on once the next check has found it in a listing.
+    /// The backup is in the bucket, but is only relied on once the next check has found it in a
+    /// listing.
     Uploaded,
     Checking,
 }
@@ -139,9 +160,12 @@ struct PendingBaseBackup {
     stage: BaseBackupStage,
     due_ms: u64,
     pause_ms: u64,
-    /// The lineage (see `SegmentBuilder::lineage`) of the watch that was open when the download began. The backup is discarded if the log continues with another lineage, which may be another history.
+    /// The lineage (see `SegmentBuilder::lineage`) of the watch that was open when the download
+    /// began. The backup is discarded if the log continues with another lineage, which may be
+    /// another history.
     lineage: u64,
-    /// The last revision that this watch delivered, or `u64::MAX` while it is open. A backup with a later revision is discarded, because the next watch may follow another history.
+    /// The last revision that this watch delivered, or `u64::MAX` while it is open. A backup with a
+    /// later revision is discarded, because the next watch may follow another history.
     watched_until: u64,
     /// True if the backup is to replace the objects on a full volume, all of which have expired.
     replaces_expired: bool,
@@ -173,18 +197,23 @@ pub struct TimelineArchiver<S> {
     appender: SegmentAppender,
     /// True if the last store failed for lack of space.
     is_full: bool,
-    /// True once the source is confirmed to continue this timeline. Only then does `--retention` apply to the timeline.
+    /// True once the source is confirmed to continue this timeline. Only then does `--retention`
+    /// apply to the timeline.
     owns_timeline: bool,
     status: ArchiverStatus,
 
     next_base: PendingBaseBackup,
-    /// The source's latest value of [`BaseBackup::auth_fingerprint`]. A change makes a base backup due.
+    /// The source's latest value of [`BaseBackup::auth_fingerprint`]. A change makes a base backup
+    /// due.
     auth_fingerprint: Option<u64>,
-    /// The result of the last successful check. Its `log_bytes` also counts the segments that were stored since.
+    /// The result of the last successful check. Its `log_bytes` also counts the segments that were
+    /// stored since.
     last_check: TimelineCheck,
-    /// True if `checked` may be outdated. The reported lag then keeps growing until the next check succeeds.
+    /// True if `checked` may be outdated. The reported lag then keeps growing until the next check
+    /// succeeds.
     awaits_check: bool,
-    /// The end of the log when the running check began. If the check finds an earlier end, segments were lost.
+    /// The end of the log when the running check began. If the check finds an earlier end, segments
+    /// were lost.
     tip_at_check_start: Option<ArchivePosition>,
     check: JobTimer,
     prune: JobTimer,
@@ -194,15 +223,31 @@ pub struct TimelineArchiver<S> {
 
 impl<S: SegmentSpool> TimelineArchiver<S> {
     /// Creates an archiver. `retention_ms` is the value of `--retention`. `spool` must be empty.
-    pub fn new(now: ClockReading, start: ArchiverStart, retention_ms: Option<u64>, spool: S) -> TimelineArchiver<S> {
-        let ArchiverStart { timeline, mut carried, checked, needs_match, uptime_ms, inherited_retention_ms, .. } =
-            start;
+    pub fn new(
+        now: ClockReading,
+        start: ArchiverStart,
+        retention_ms: Option<u64>,
+        spool: S,
+    ) -> TimelineArchiver<S> {
+        let ArchiverStart {
+            timeline,
+            mut carried,
+            checked,
+            needs_match,
+            uptime_ms,
+            inherited_retention_ms,
+            ..
+        } = start;
         uptime_ms.into_iter().for_each(|stored_ms| carried.uptime.advance_to(now, stored_ms));
         let end = checked.tip.map(|tip| (timeline.number, tip.extent.last_revision()));
 
         let mut archiver = TimelineArchiver {
             timeline: timeline.number,
-            builder: SegmentBuilder::starting_after(checked.tip, carried.compacted == end, needs_match),
+            builder: SegmentBuilder::starting_after(
+                checked.tip,
+                carried.compacted == end,
+                needs_match,
+            ),
             carried,
             retention_flag_ms: retention_ms,
             inherited_retention_ms,
@@ -242,9 +287,15 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         &self.spool
     }
 
-    /// Makes the archiver store a probe that is sent at or after `mono_ms`, which shows that all earlier writes are archived. During a shutdown, the driver calls this before each poll.
+    /// Makes the archiver store a probe that is sent at or after `mono_ms`, which shows that all
+    /// earlier writes are archived. During a shutdown, the driver calls this before each poll.
     pub fn store_probe_after(&mut self, mono_ms: u64) {
-        let held_ms = self.builder.unconfirmed_probes.back().map(|claim| claim.1).max(self.status.complete_until_ms);
+        let held_ms = self
+            .builder
+            .unconfirmed_probes
+            .back()
+            .map(|claim| claim.1)
+            .max(self.status.complete_until_ms);
         if held_ms < Some(mono_ms) {
             self.builder.probe_due_ms = self.builder.probe_due_ms.min(mono_ms);
         }
@@ -257,21 +308,31 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         self.leave_on_divergence(opened);
     }
 
-    /// Handles a revision from the watch. `leases` has the TTL of each lease that its events refer to.
-    pub fn on_revision(&mut self, arrival: ClockReading, revision: (u64, EncodedEvents), leases: &BTreeMap<i64, u64>) {
+    /// Handles a revision from the watch. `leases` has the TTL of each lease that its events refer
+    /// to.
+    pub fn on_revision(
+        &mut self,
+        arrival: ClockReading,
+        revision: (u64, EncodedEvents),
+        leases: &BTreeMap<i64, u64>,
+    ) {
         if self.watch == ArchiverWatchState::Open {
             match self.builder.on_revision(arrival, revision, leases) {
                 // The watch skipped revisions, which is handled like a compaction.
-                Ok(false) => self.end_when_stored(ArchiverEndReason::Compacted(self.builder.last_revision)),
+                Ok(false) => {
+                    self.end_when_stored(ArchiverEndReason::Compacted(self.builder.last_revision))
+                }
                 received => self.leave_on_divergence(received.map(drop)),
             }
         }
     }
 
-    /// Handles a probe: the source's revision, as a linearizable read on the watch's connection returned it.
+    /// Handles a probe: the source's revision, as a linearizable read on the watch's connection
+    /// returned it.
     pub fn on_probe(&mut self, sent: ClockReading, received: ClockReading, revision: u64) {
         if self.watch == ArchiverWatchState::Open {
-            // A new watch that is still being compared with the log is not known to continue the lineage, so its probes must not confirm that lineage.
+            // A new watch that is still being compared with the log is not known to continue the
+            // lineage, so its probes must not confirm that lineage.
             let current = self.builder.lineage;
             let lineage = if self.builder.is_comparing() { current + 1 } else { current };
 
@@ -289,7 +350,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     /// Notes that the watch has ended, or could not be opened.
     pub fn on_watch_closed(&mut self, now: ClockReading, is_compacted: bool) {
         if is_compacted {
-            self.pending_end.get_or_insert(ArchiverEndReason::Compacted(self.builder.last_revision));
+            self.pending_end
+                .get_or_insert(ArchiverEndReason::Compacted(self.builder.last_revision));
         }
         self.watch = ArchiverWatchState::Closed(now.mono_ms + WATCH_PAUSE_MS);
         self.builder.on_watch_closed();
@@ -325,7 +387,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
                 {
                     self.next_base.retry(now, BaseBackupStage::Downloaded(base));
                 }
-                // Start over with a new download, because a later backup may be small enough to fit.
+                // Start over with a new download, because a later backup may be small enough to
+                // fit.
                 (Err(_), _) => self.next_base.retry(now, BaseBackupStage::Idle),
             },
             BucketJobResult::TimelineCheck(result) => {
@@ -336,12 +399,18 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             }
             BucketJobResult::Pruned(result) => {
                 let is_urgent = result.is_err() || self.is_full;
-                let max_pause_ms = if is_urgent { MAINTENANCE_INTERVAL_MS } else { MAX_PRUNE_INTERVAL_MS };
-                self.prune.end(now, self.retention_ms().map_or(max_pause_ms, |retention_ms| max_pause_ms.min(retention_ms / 4)));
+                let max_pause_ms =
+                    if is_urgent { MAINTENANCE_INTERVAL_MS } else { MAX_PRUNE_INTERVAL_MS };
+                self.prune.end(
+                    now,
+                    self.retention_ms()
+                        .map_or(max_pause_ms, |retention_ms| max_pause_ms.min(retention_ms / 4)),
+                );
             }
             BucketJobResult::Merged(result) => {
                 self.merge_from = result.as_ref().map_or(self.merge_from, |merged| merged.next);
-                let has_more = result.is_ok_and(|merged| merged.pack_count > 1 && merged.corruption.is_none());
+                let has_more =
+                    result.is_ok_and(|merged| merged.pack_count > 1 && merged.corruption.is_none());
                 self.merge.end(now, if has_more { 0 } else { MAINTENANCE_INTERVAL_MS });
             }
         }
@@ -353,7 +422,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         if is_full && !was_full {
             self.prune.due_ms = 0;
         } else if was_full && !is_full {
-            // Another archiver may have freed the space by deleting the base backup that this one relies on, so list the timeline again.
+            // Another archiver may have freed the space by deleting the base backup that this one
+            // relies on, so list the timeline again.
             self.awaits_check = true;
             self.check.due_ms = 0;
         }
@@ -376,15 +446,20 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     fn apply_check(&mut self, now: ClockReading, checked: TimelineCheck) {
         let is_truncated = checked.tip.map(|tip| tip.extent.end) < self.tip_at_check_start;
         let epoch = checked.tip.map_or(0, |tip| tip.extent.epoch);
-        if self.current_base().is_some_and(|base| is_truncated || checked.current_base.is_none() && base.epoch == epoch) {
+        if self.current_base().is_some_and(|base| {
+            is_truncated || checked.current_base.is_none() && base.epoch == epoch
+        }) {
             let lost = if is_truncated { "the end of the log" } else { "the base" };
             let loss = checked.loss.clone().unwrap_or(ArchiveError::Missing(lost.to_owned()));
             self.actions.push_back(ArchiverAction::Report(ArchiverNotice::Lost(loss)));
         }
 
-        // After a loss, and until the lag is first known, measure it from what the listing shows to be restorable.
+        // After a loss, and until the lag is first known, measure it from what the listing shows to
+        // be restorable.
         if is_truncated || checked.current_base.is_none() || self.status.lag_from_ms.is_none() {
-            let age_ms = checked.complete_until_ms.and_then(|complete_ms| now.wall_ms.checked_sub(complete_ms));
+            let age_ms = checked
+                .complete_until_ms
+                .and_then(|complete_ms| now.wall_ms.checked_sub(complete_ms));
             let lag_from_ms = age_ms.map(|age| now.mono_ms.cast_signed() - age.cast_signed());
             self.status = ArchiverStatus { lag_from_ms, ..ArchiverStatus::default() };
         }
@@ -393,7 +468,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         if self.appender.base_epoch > epoch {
             self.appender.lineage_check = LineageCheck::Unproven;
         } else if self.appender.tip.is_some_and(|tip| tip.extent.epoch < epoch) {
-            // Another archiver has begun a later epoch. Force a store, whose conflict makes this archiver read the new segments.
+            // Another archiver has begun a later epoch. Force a store, whose conflict makes this
+            // archiver read the new segments.
             self.builder.probe_due_ms = 0;
         }
 
@@ -424,51 +500,79 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     }
 
     fn retention_ms(&self) -> Option<u64> {
-        self.retention_flag_ms.or(self.appender.tip.map_or(self.inherited_retention_ms, |tip| tip.retention_ms))
+        self.retention_flag_ms
+            .or(self.appender.tip.map_or(self.inherited_retention_ms, |tip| tip.retention_ms))
     }
 
-    /// Returns the base backup from which an unbroken log leads to the last stored segment, if there is one.
+    /// Returns the base backup from which an unbroken log leads to the last stored segment, if
+    /// there is one.
     fn current_base(&self) -> Option<BaseBackup> {
         let tip = self.appender.tip?.extent;
-        self.last_check.current_base.filter(|base| base.epoch == tip.epoch && base.revision >= tip.hole_end)
+        self.last_check
+            .current_base
+            .filter(|base| base.epoch == tip.epoch && base.revision >= tip.hole_end)
     }
 
     /// Returns true if the volume is full, and the whole timeline has expired.
     fn is_full_and_expired(&self, now: ClockReading) -> bool {
         let has_expired = |time_ms: u64, uptime_or_wall_ms: u64| {
-            let cutoff =
-                |retention_ms| [now.wall_ms, self.carried.uptime.read(now)].map(|now| now.saturating_sub(retention_ms));
-            self.retention_ms().is_some_and(|retention_ms| is_before([time_ms, uptime_or_wall_ms], cutoff(retention_ms)))
+            let cutoff = |retention_ms| {
+                [now.wall_ms, self.carried.uptime.read(now)]
+                    .map(|now| now.saturating_sub(retention_ms))
+            };
+            self.retention_ms().is_some_and(|retention_ms| {
+                is_before([time_ms, uptime_or_wall_ms], cutoff(retention_ms))
+            })
         };
         self.is_full
-            && self.appender.tip.is_some_and(|tip| has_expired(tip.extent.to_ms, tip.uptime_or_wall_ms()))
-            && self.last_check.newest_base.is_none_or(|base| has_expired(base.time_ms, base.uptime_or_wall_ms()))
+            && self
+                .appender
+                .tip
+                .is_some_and(|tip| has_expired(tip.extent.to_ms, tip.uptime_or_wall_ms()))
+            && self
+                .last_check
+                .newest_base
+                .is_none_or(|base| has_expired(base.time_ms, base.uptime_or_wall_ms()))
     }
 
     fn advance_log(&mut self, now: ClockReading) {
-        // Store a probe at least every half retention, even if the source is idle. A timeline without writes for its whole retention counts as ended, and the operator could delete it.
-        let due_ms = self.retention_ms().map_or(u64::MAX, |retention_ms| now.mono_ms + retention_ms / 2);
+        // Store a probe at least every half retention, even if the source is idle. A timeline
+        // without writes for its whole retention counts as ended, and the operator could delete it.
+        let due_ms =
+            self.retention_ms().map_or(u64::MAX, |retention_ms| now.mono_ms + retention_ms / 2);
         self.builder.probe_due_ms = self.builder.probe_due_ms.min(due_ms);
 
-        // In a new archive the uptime clock is not set yet, so the first segment starts it at the wall clock.
+        // In a new archive the uptime clock is not set yet, so the first segment starts it at the
+        // wall clock.
         let uptime_ms = Some(self.carried.uptime.read(now)).filter(|reading_ms| *reading_ms > 0);
         let stamps = (uptime_ms.unwrap_or(now.wall_ms.max(1)), self.retention_ms());
-        let stamp = |header: &mut ArchiveSegmentHeader| (header.uptime_ms, header.retention_ms) = stamps;
+        let stamp =
+            |header: &mut ArchiveSegmentHeader| (header.uptime_ms, header.retention_ms) = stamps;
 
         let is_watching = self.watch == ArchiverWatchState::Open;
-        let next = self.appender.next_to_store(now, &mut self.builder, &mut self.spool, is_watching, stamp);
+        let next = self.appender.next_to_store(
+            now,
+            &mut self.builder,
+            &mut self.spool,
+            is_watching,
+            stamp,
+        );
         match (next, self.pending_end.clone()) {
             (Ok(Some(segment)), _) => {
                 let previous = self.appender.tip.map(|tip| tip.extent.start);
-                self.actions.push_back(ArchiverAction::Run(BucketJob::Store(segment.into(), previous)));
+                self.actions
+                    .push_back(ArchiverAction::Run(BucketJob::Store(segment.into(), previous)));
             }
             (Err(end), _) => self.end(end),
-            (_, Some(end)) if self.appender.is_idle() || self.is_full_and_expired(now) => self.end(end),
+            (_, Some(end)) if self.appender.is_idle() || self.is_full_and_expired(now) => {
+                self.end(end)
+            }
             _ => {}
         }
 
         self.appender.spool(&mut self.builder, &mut self.spool);
-        // The spool is full. Cancel the watch, because unread events would pile up in the source's memory.
+        // The spool is full. Cancel the watch, because unread events would pile up in the source's
+        // memory.
         if !self.builder.closed.is_empty() {
             self.unwatch();
         }
@@ -476,22 +580,27 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
 
     fn advance_watch(&mut self, now: ClockReading) {
         let has_space = self.pending_end.is_none() && self.builder.closed.is_empty();
-        if matches!(self.watch, ArchiverWatchState::Closed(due_ms) if has_space && now.mono_ms >= due_ms) {
+        if matches!(self.watch, ArchiverWatchState::Closed(due_ms) if has_space && now.mono_ms >= due_ms)
+        {
             self.watch = ArchiverWatchState::Opening;
             self.actions.push_back(ArchiverAction::Watch(self.builder.resume_at()));
         }
     }
 
-    /// Advances the time up to which all writes can be restored, by the probes whose segments are stored.
+    /// Advances the time up to which all writes can be restored, by the probes whose segments are
+    /// stored.
     fn advance_status(&mut self) {
         let SegmentAppender { stored_count, lineage_check, .. } = self.appender;
-        let is_safe = self.current_base().is_some() && lineage_check == LineageCheck::Confirmed && !self.awaits_check;
+        let is_safe = self.current_base().is_some()
+            && lineage_check == LineageCheck::Confirmed
+            && !self.awaits_check;
         while let Some((_, sent_ms)) =
             self.builder.unconfirmed_probes.pop_front_if(|claim| is_safe && claim.0 <= stored_count)
         {
             self.status.complete_until_ms = Some(sent_ms);
             self.status.lag_from_ms = Some(sent_ms.cast_signed());
-            // The archive is up to date, so forget the rejected timelines: if the source changes again, it may match any of them.
+            // The archive is up to date, so forget the rejected timelines: if the source changes
+            // again, it may match any of them.
             self.carried.rejected_timelines.clear();
         }
     }
@@ -508,7 +617,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let is_due = self.current_base().is_none_or(|base| {
             self.last_check.log_bytes >= base.bytes.max(MIN_LOG_BYTES)
                 || self.auth_fingerprint.is_some_and(|users| users != base.auth_fingerprint)
-                // This is always true for a base backup of format 1, whose uptime clock is 0. It needs replacing, since a check does not read all of its log.
+                // This is always true for a base backup of format 1, whose uptime clock is 0. It
+                // needs replacing, since a check does not read all of its log.
                 || uptime_ms >= base.uptime_ms + interval_ms
         });
 
@@ -516,9 +626,12 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let next = &mut self.next_base;
         let is_watching = self.watch == ArchiverWatchState::Open && !self.builder.is_comparing();
         let is_lineage_confirmed = *lineage_check == LineageCheck::Confirmed;
-        let is_ready =
-            is_due && is_lineage_confirmed && *lineage == self.builder.lineage && !tip.is_format_1();
-        // If the newest base backup belongs to a later epoch, this archiver must first read that epoch's segments.
+        let is_ready = is_due
+            && is_lineage_confirmed
+            && *lineage == self.builder.lineage
+            && !tip.is_format_1();
+        // If the newest base backup belongs to a later epoch, this archiver must first read that
+        // epoch's segments.
         let is_ready = is_ready && self.appender.base_epoch <= tip.extent.epoch;
 
         match next.stage {
@@ -529,9 +642,14 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
                 next.watched_until = u64::MAX;
                 self.actions.push_back(ArchiverAction::Download);
             }
-            // A download needs an open watch, which the full spool prevents. Restart with an empty spool.
-            BaseBackupStage::Idle if is_full_and_expired && !self.builder.closed.is_empty() => self.end(ArchiverEndReason::Reopen),
-            BaseBackupStage::Downloaded(_) if is_full_and_expired != next.replaces_expired => next.stage = BaseBackupStage::Idle,
+            // A download needs an open watch, which the full spool prevents. Restart with an empty
+            // spool.
+            BaseBackupStage::Idle if is_full_and_expired && !self.builder.closed.is_empty() => {
+                self.end(ArchiverEndReason::Reopen)
+            }
+            BaseBackupStage::Downloaded(_) if is_full_and_expired != next.replaces_expired => {
+                next.stage = BaseBackupStage::Idle
+            }
             BaseBackupStage::Downloaded(base) if is_full_and_expired => {
                 let base = BaseBackup { epoch: tip.extent.epoch + 1, uptime_ms, ..base };
                 next.stage = BaseBackupStage::Uploading(base);
@@ -566,9 +684,11 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         if let Some(tip) = tip.filter(|_| self.builder.has_matched && !self.owns_timeline) {
             self.owns_timeline = true;
             self.prune.due_ms = 0;
-            let changed = self.retention_flag_ms.filter(|flag_ms| Some(*flag_ms) != tip.retention_ms);
-            self.actions
-                .extend(changed.map(|flag_ms| ArchiverAction::Report(ArchiverNotice::Retention(tip.retention_ms, flag_ms))));
+            let changed =
+                self.retention_flag_ms.filter(|flag_ms| Some(*flag_ms) != tip.retention_ms);
+            self.actions.extend(changed.map(|flag_ms| {
+                ArchiverAction::Report(ArchiverNotice::Retention(tip.retention_ms, flag_ms))
+            }));
         }
 
         if self.check.try_start(now) {
@@ -581,8 +701,15 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
 
         if self.prune.try_start(now) {
             let own = self.owns_timeline.then_some(self.timeline);
-            let by = PruneInitiator::Archiver { own_timeline: own, uptime_ms: self.carried.uptime.read(now) };
-            let policy = PruneOptions { initiator: by, retention_ms: self.retention_flag_ms, is_dry_run: false };
+            let by = PruneInitiator::Archiver {
+                own_timeline: own,
+                uptime_ms: self.carried.uptime.read(now),
+            };
+            let policy = PruneOptions {
+                initiator: by,
+                retention_ms: self.retention_flag_ms,
+                is_dry_run: false,
+            };
             self.actions.push_back(ArchiverAction::Run(BucketJob::Prune(policy)));
         }
 
@@ -608,7 +735,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
-    /// Cancels the watch, and ends the archiver once the waiting segments are stored. They must not be dropped, because they may hold the last writes of a lost cluster.
+    /// Cancels the watch, and ends the archiver once the waiting segments are stored. They must not
+    /// be dropped, because they may hold the last writes of a lost cluster.
     fn end_when_stored(&mut self, end: ArchiverEndReason) {
         self.pending_end = Some(end);
         self.unwatch();
@@ -618,8 +746,12 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let mut carried = self.carried.clone();
         match end {
             ArchiverEndReason::Reopen => {}
-            ArchiverEndReason::Compacted(revision) => carried.compacted = Some((self.timeline, revision)),
-            ArchiverEndReason::LeaveTimeline(_) => drop(carried.rejected_timelines.insert(self.timeline)),
+            ArchiverEndReason::Compacted(revision) => {
+                carried.compacted = Some((self.timeline, revision))
+            }
+            ArchiverEndReason::LeaveTimeline(_) => {
+                drop(carried.rejected_timelines.insert(self.timeline))
+            }
         }
         self.pending_end = Some(end.clone());
         self.has_ended = true;

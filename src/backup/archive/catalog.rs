@@ -1,25 +1,37 @@
 //! Lists the objects of a timeline, and works out which revisions can be restored from them.
 //!
-//! Restores, `mokv archive status` and the archiver's lag all rely on this listing. It detects every missing object, because it knows the range of each: a pack (merged segments) has its range in its name, and a segment in its header. Format 1 has no packs, and a week can have 600,000 segments, so only the newest of those are read, and the rest are assumed to be complete.
+//! Restores, `mokv archive status` and the archiver's lag all rely on this listing. It detects
+//! every missing object, because it knows the range of each: a pack (merged segments) has its range
+//! in its name, and a segment in its header. Format 1 has no packs, and a week can have 600,000
+//! segments, so only the newest of those are read, and the rest are assumed to be complete.
 //!
-//! In a bucket with object lock, a listing also scans the markers of deleted objects, which is slow. So a restore of the latest state lists only what follows each timeline's newest base backup, and skips a timeline without base backups if a newer timeline has one.
+//! In a bucket with object lock, a listing also scans the markers of deleted objects, which is
+//! slow. So a restore of the latest state lists only what follows each timeline's newest base
+//! backup, and skips a timeline without base backups if a newer timeline has one.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::clock::is_before;
-use super::layout::{BaseBackup, ArchiveError, LogObject, ArchiveTimeline};
-use super::restore_point::{TimedRevision, RestorePoint, ResolvedPoint, UnrestorableReason, UnrestorablePoint};
-use super::segment::{ArchiveExtent, HEADER_PREFIX_BYTES, ArchiveSegmentHeader, ArchivePosition, ArchiveSegment};
+use super::layout::{ArchiveError, ArchiveTimeline, BaseBackup, LogObject};
+use super::restore_point::{
+    ResolvedPoint, RestorePoint, TimedRevision, UnrestorablePoint, UnrestorableReason,
+};
+use super::segment::{
+    ArchiveExtent, ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, HEADER_PREFIX_BYTES,
+};
 
-/// The maximum number of times that the log is listed, if merging or pruning keeps changing it meanwhile.
+/// The maximum number of times that the log is listed, if merging or pruning keeps changing it
+/// meanwhile.
 pub(super) const MAX_LISTINGS: usize = 8;
 /// The maximum number of segment headers that are fetched in one batch.
 const HEADER_BATCH_SIZE: usize = 32;
-/// Limits how many segments of format 1 a listing reads: the budget, and the cost of a large segment. A small segment costs 1.
+/// Limits how many segments of format 1 a listing reads: the budget, and the cost of a large
+/// segment. A small segment costs 1.
 const FORMAT_1_BUDGET: (usize, usize) = (96, 16);
-/// The factor by which each attempt starts a listing further before a base backup's revision, until the listing includes the segment with that revision.
+/// The factor by which each attempt starts a listing further before a base backup's revision, until
+/// the listing includes the segment with that revision.
 const LOOKBACK_FACTOR: u64 = 16;
 
 /// A range of revisions that can be restored, unless the content of an object is corrupt.
@@ -33,11 +45,13 @@ pub struct RestorableSpan {
     pub complete_until_ms: u64,
     /// The first and the last epoch of the span.
     pub(super) epochs: (u64, u64),
-    /// The index in `TimelineCatalog::runs` of the span's last run, or `None` for a base backup that no log continues.
+    /// The index in `TimelineCatalog::runs` of the span's last run, or `None` for a base backup
+    /// that no log continues.
     run: Option<usize>,
 }
 
-/// The objects of a timeline as one listing found them, and the revisions that can be restored from them.
+/// The objects of a timeline as one listing found them, and the revisions that can be restored from
+/// them.
 pub struct TimelineCatalog {
     /// The timeline.
     pub timeline: ArchiveTimeline,
@@ -49,15 +63,19 @@ pub struct TimelineCatalog {
     pub losses: BTreeMap<u64, ArchiveError>,
     /// The header of the last segment that can be read.
     pub tip: Option<ArchiveSegmentHeader>,
-    /// True if a restore may replay across a reconnect point although no later base backup confirms that the source stayed the same (`--cross-seams`).
+    /// True if a restore may replay across a reconnect point although no later base backup confirms
+    /// that the source stayed the same (`--cross-seams`).
     pub trusts_reconnects: bool,
     /// The earliest time in the timeline, or `u64::MAX` if it has none.
     pub(super) begin_ms: u64,
-    /// The revision of the oldest base backup, even if a partial listing has left it out of `bases`.
+    /// The revision of the oldest base backup, even if a partial listing has left it out of
+    /// `bases`.
     pub(super) oldest_base_revision: Option<u64>,
-    /// The error for a corrupt object after `tip`. Its name is taken, so the log cannot be continued.
+    /// The error for a corrupt object after `tip`. Its name is taken, so the log cannot be
+    /// continued.
     pub(super) corrupt_tail: Option<ArchiveError>,
-    /// The objects of the log in order, starting with the one that has the oldest base backup's revision.
+    /// The objects of the log in order, starting with the one that has the oldest base backup's
+    /// revision.
     pub(super) objects: Vec<LogObject>,
     /// The unbroken parts of the log. A hole, a reconnect point or a lost object ends a run.
     pub(super) runs: Vec<ArchiveExtent>,
@@ -68,10 +86,14 @@ impl TimelineCatalog {
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
-    pub fn read(timeline: &ArchiveTimeline, since: Option<RestorePoint>) -> Result<TimelineCatalog, ArchiveError> {
+    pub fn read(
+        timeline: &ArchiveTimeline,
+        since: Option<RestorePoint>,
+    ) -> Result<TimelineCatalog, ArchiveError> {
         let mut lost = Vec::new();
         for _ in 1..MAX_LISTINGS {
-            // An object that is merged or pruned during a listing looks lost, but only in that listing. So list again until no new loss appears.
+            // An object that is merged or pruned during a listing looks lost, but only in that
+            // listing. So list again until no new loss appears.
             let catalog = TimelineCatalog::list(timeline, since)?;
             if catalog.losses.keys().all(|revision| lost.contains(revision)) {
                 return Ok(catalog);
@@ -83,7 +105,9 @@ impl TimelineCatalog {
 
     /// Lists the timelines that have an object, the oldest first.
     ///
-    /// Skips a timeline without base backups if `is_sufficient` is true for a newer timeline. Its listing would begin at the start of the log, and with object lock would scan a delete marker for each object that a deleted timeline ever had.
+    /// Skips a timeline without base backups if `is_sufficient` is true for a newer timeline. Its
+    /// listing would begin at the start of the log, and with object lock would scan a delete marker
+    /// for each object that a deleted timeline ever had.
     pub(super) fn read_all(
         timelines: &[ArchiveTimeline],
         since: Option<RestorePoint>,
@@ -105,7 +129,10 @@ impl TimelineCatalog {
         Ok(catalogs)
     }
 
-    fn list(timeline: &ArchiveTimeline, since: Option<RestorePoint>) -> Result<TimelineCatalog, ArchiveError> {
+    fn list(
+        timeline: &ArchiveTimeline,
+        since: Option<RestorePoint>,
+    ) -> Result<TimelineCatalog, ArchiveError> {
         let mut bases = timeline.bases()?;
         let begin_ms = bases.iter().map(|base| base.time_ms).min().unwrap_or(u64::MAX);
         let oldest_base_revision = bases.iter().map(|base| base.revision).min();
@@ -113,38 +140,60 @@ impl TimelineCatalog {
         // Find the index of the oldest base backup that `since` needs, and drop the earlier ones.
         let needed = match since {
             Some(RestorePoint::LATEST) => bases.len().checked_sub(1),
-            // Only a log of format 1 is slow to list. Once a base backup of format 2 exists, list everything.
+            // Only a log of format 1 is slow to list. Once a base backup of format 2 exists, list
+            // everything.
             _ if bases.iter().any(|base| base.uptime_ms > 0) => None,
-            Some(RestorePoint::Revision(wanted)) => bases.iter().rposition(|base| base.revision <= wanted),
-            Some(RestorePoint::Time(wanted_ms)) => bases.iter().rposition(|base| base.time_ms <= wanted_ms),
+            Some(RestorePoint::Revision(wanted)) => {
+                bases.iter().rposition(|base| base.revision <= wanted)
+            }
+            Some(RestorePoint::Time(wanted_ms)) => {
+                bases.iter().rposition(|base| base.time_ms <= wanted_ms)
+            }
             None => None,
         };
         let earlier = Vec::from_iter(bases.drain(..needed.unwrap_or(0)).map(|base| base.revision));
         let oldest = bases.iter().map(|base| base.revision).min().unwrap_or(0);
         let previous = earlier.into_iter().rfind(|revision| *revision < oldest).unwrap_or(0);
 
-        // With object lock, a listing scans a delete marker for each merged segment in its range. So start as close to the oldest needed base backup as possible, and go further back only if its revision is not covered.
+        // With object lock, a listing scans a delete marker for each merged segment in its range.
+        // So start as close to the oldest needed base backup as possible, and go further back only
+        // if its revision is not covered.
         let is_merged = needed.is_some() && bases[0].uptime_ms > 0;
-        let distances = std::iter::successors(Some(0), |distance| Some((distance * LOOKBACK_FACTOR).max(1)));
+        let distances =
+            std::iter::successors(Some(0), |distance| Some((distance * LOOKBACK_FACTOR).max(1)));
         let near = distances.map(|distance| oldest.saturating_sub(distance));
         let near = near.take_while(|start| is_merged && *start > previous);
         for revision in near.chain([previous]).filter(|start| *start > 0) {
             let objects = timeline.list(ArchivePosition { revision, idle_count: 0 })?;
             let first = objects.first().map_or(u64::MAX, |object| object.extent.start.revision);
-            // If the source was idle, the segment with the base backup's own revision may be pruned, so a merged log may also begin with the next revision.
+            // If the source was idle, the segment with the base backup's own revision may be
+            // pruned, so a merged log may also begin with the next revision.
             let max_first = if is_merged { oldest + 1 } else { oldest };
             if first <= max_first {
-                let catalog = TimelineCatalog::new(timeline, bases.clone(), objects, begin_ms, oldest_base_revision)?;
+                let catalog = TimelineCatalog::new(
+                    timeline,
+                    bases.clone(),
+                    objects,
+                    begin_ms,
+                    oldest_base_revision,
+                )?;
                 if first <= oldest || catalog.run_of(&bases[0]).is_some() {
                     return Ok(catalog);
                 }
             }
         }
 
-        TimelineCatalog::new(timeline, bases, timeline.list(ArchivePosition::default())?, begin_ms, oldest_base_revision)
+        TimelineCatalog::new(
+            timeline,
+            bases,
+            timeline.list(ArchivePosition::default())?,
+            begin_ms,
+            oldest_base_revision,
+        )
     }
 
-    /// Builds a catalog from listed objects: reads the segment headers, and finds the restorable spans.
+    /// Builds a catalog from listed objects: reads the segment headers, and finds the restorable
+    /// spans.
     pub(super) fn new(
         timeline: &ArchiveTimeline,
         bases: Vec<BaseBackup>,
@@ -180,7 +229,8 @@ impl TimelineCatalog {
         Ok(catalog)
     }
 
-    /// Fills in the extent of each object, going from the end of the log back to the revision `oldest`. Drops earlier objects, lost ones, and those that conflict with their successor.
+    /// Fills in the extent of each object, going from the end of the log back to the revision
+    /// `oldest`. Drops earlier objects, lost ones, and those that conflict with their successor.
     fn read_headers(&mut self, oldest: u64) -> Result<(), ArchiveError> {
         // The objects that stay are moved to the end of `objects`, from the index `kept` on.
         let mut kept = self.objects.len();
@@ -197,32 +247,43 @@ impl TimelineCatalog {
             match next {
                 Some(next) if next.start.revision <= oldest => break,
                 Some(_) if object.has_full_extent => {}
-                // The budget for format 1 is used up, so assume that this segment reaches up to the next one.
+                // The budget for format 1 is used up, so assume that this segment reaches up to the
+                // next one.
                 Some(next) if budget == 0 && is_adjacent && start.revision > next.hole_end => {
                     object.extent = ArchiveExtent { start, end: next.start, ..next };
                 }
                 _ => {
                     if !object.has_full_extent && !prefixes.contains_key(&start) {
+                        let batch = self.objects[..=index]
+                            .iter()
+                            .rev()
+                            .take(HEADER_BATCH_SIZE.min(budget + 1));
                         let batch =
-                            self.objects[..=index].iter().rev().take(HEADER_BATCH_SIZE.min(budget + 1));
-                        let batch = Vec::from_iter(batch.filter(|listed| !listed.has_full_extent).copied());
+                            Vec::from_iter(batch.filter(|listed| !listed.has_full_extent).copied());
                         let read = self.timeline.fetch(&batch, HEADER_PREFIX_BYTES);
-                        prefixes = batch.iter().map(|listed| listed.extent.start).zip(read).collect();
+                        prefixes =
+                            batch.iter().map(|listed| listed.extent.start).zip(read).collect();
                     }
 
-                    let Some(header) = self.header(&object, prefixes.remove(&start))? else { continue };
-                    let cost = if object.bytes > HEADER_PREFIX_BYTES { FORMAT_1_BUDGET.1 } else { 1 };
+                    let Some(header) = self.header(&object, prefixes.remove(&start))? else {
+                        continue;
+                    };
+                    let cost =
+                        if object.bytes > HEADER_PREFIX_BYTES { FORMAT_1_BUDGET.1 } else { 1 };
                     budget = budget.saturating_sub(if header.is_format_1() { cost } else { 0 });
-                    object.extent = if object.has_full_extent { object.extent } else { header.extent };
+                    object.extent =
+                        if object.has_full_extent { object.extent } else { header.extent };
                     object.has_full_extent = true;
                     self.tip.get_or_insert(header);
                 }
             }
 
-            // Objects may overlap: two archivers can merge different groups, and a delayed archiver can store a segment that was already merged. An overlap is accepted within one run.
+            // Objects may overlap: two archivers can merge different groups, and a delayed archiver
+            // can store a segment that was already merged. An overlap is accepted within one run.
             let ArchiveExtent { end, hole_end, epoch, .. } = object.extent;
             let fits = |next: ArchiveExtent| {
-                end <= next.start || end < next.end && (hole_end, epoch) == (next.hole_end, next.epoch)
+                end <= next.start
+                    || end < next.end && (hole_end, epoch) == (next.hole_end, next.epoch)
             };
 
             if next.is_some() && object.extent.last_revision() < oldest {
@@ -238,7 +299,9 @@ impl TimelineCatalog {
         Ok(())
     }
 
-    /// Returns the header of the last segment in an object. If the object is missing or corrupt, records that in `losses` and returns `None`. `prefix` has the object's first bytes, if they were fetched already.
+    /// Returns the header of the last segment in an object. If the object is missing or corrupt,
+    /// records that in `losses` and returns `None`. `prefix` has the object's first bytes, if they
+    /// were fetched already.
     fn header(
         &mut self,
         object: &LogObject,
@@ -246,7 +309,9 @@ impl TimelineCatalog {
     ) -> Result<Option<ArchiveSegmentHeader>, ArchiveError> {
         let last = |all: Vec<ArchiveSegment>| all[all.len() - 1].header;
         let read = prefix.transpose().and_then(|prefix| match prefix {
-            Some(whole) if object.bytes <= HEADER_PREFIX_BYTES => self.timeline.split_segments(object, whole).map(last),
+            Some(whole) if object.bytes <= HEADER_PREFIX_BYTES => {
+                self.timeline.split_segments(object, whole).map(last)
+            }
             prefix => match prefix.map(|mut prefix| ArchiveSegmentHeader::take(&mut prefix)) {
                 Some(Ok(Some(header))) if header.extent.start == object.extent.start => Ok(header),
                 _ => self.timeline.read_segments(object).map(last),
@@ -270,10 +335,14 @@ impl TimelineCatalog {
         for &LogObject { extent, .. } in &self.objects {
             let has_gap = expected < extent.start.revision;
             if has_gap {
-                self.losses.entry(expected).or_insert_with(|| self.timeline.missing_error(expected));
+                self.losses
+                    .entry(expected)
+                    .or_insert_with(|| self.timeline.missing_error(expected));
             }
 
-            let continues = |run: &&mut ArchiveExtent| (run.hole_end, run.epoch) == (extent.hole_end, extent.epoch);
+            let continues = |run: &&mut ArchiveExtent| {
+                (run.hole_end, run.epoch) == (extent.hole_end, extent.epoch)
+            };
             match self.runs.last_mut().filter(|run| continues(run) && !has_gap) {
                 Some(run) => *run = ArchiveExtent { start: run.start, ..extent },
                 None => self.runs.push(extent),
@@ -289,23 +358,37 @@ impl TimelineCatalog {
         self.runs.iter().rposition(|run| run.epoch == base.epoch && has_state(run, base.revision))
     }
 
-    /// Computes the span that each base backup can restore, and joins spans that continue each other.
+    /// Computes the span that each base backup can restore, and joins spans that continue each
+    /// other.
     fn find_spans(&mut self) {
         for base @ &BaseBackup { epoch, revision, time_ms, compacted, .. } in &self.bases {
             let first = TimedRevision { revision, time_ms };
             let run = self.run_of(base);
             let complete_until_ms = run.map_or(time_ms, |index| self.runs[index].complete_until_ms);
-            let span = RestorableSpan { first, last: self.last_reachable(base), complete_until_ms, epochs: (epoch, epoch), run };
+            let span = RestorableSpan {
+                first,
+                last: self.last_reachable(base),
+                complete_until_ms,
+                epochs: (epoch, epoch),
+                run,
+            };
 
             let continues = |earlier: &&mut RestorableSpan| match run {
                 _ if earlier.run == run => earlier.last.revision == span.last.revision,
                 Some(run) => {
-                    compacted <= earlier.last.revision && is_joined_by_reconnects(&self.runs[..=run], earlier)
+                    compacted <= earlier.last.revision
+                        && is_joined_by_reconnects(&self.runs[..=run], earlier)
                 }
                 None => false,
             };
             match self.spans.last_mut().filter(continues) {
-                Some(last_span) => *last_span = RestorableSpan { first: last_span.first, epochs: (last_span.epochs.0, epoch), ..span },
+                Some(last_span) => {
+                    *last_span = RestorableSpan {
+                        first: last_span.first,
+                        epochs: (last_span.epochs.0, epoch),
+                        ..span
+                    }
+                }
                 None => self.spans.push(span),
             }
         }
@@ -321,13 +404,21 @@ impl TimelineCatalog {
     #[must_use]
     pub fn revisions(&self) -> (u64, u64) {
         let lost = self.losses.keys().copied();
-        let first = lost.clone().chain(self.objects.first().map(|object| object.extent.start.revision)).min();
-        (first.unwrap_or(1), lost.chain(self.tip.map(|tip| tip.extent.last_revision())).max().unwrap_or(0))
+        let first = lost
+            .clone()
+            .chain(self.objects.first().map(|object| object.extent.start.revision))
+            .min();
+        (
+            first.unwrap_or(1),
+            lost.chain(self.tip.map(|tip| tip.extent.last_revision())).max().unwrap_or(0),
+        )
     }
 
     /// Returns the revision at which the timeline began, or the lowest that its objects still show.
     ///
-    /// A log begins with a hole up to the source's revision at that time, and each segment stores the end of the most recent hole. So the beginning stays known after pruning, unless another hole has followed.
+    /// A log begins with a hole up to the source's revision at that time, and each segment stores
+    /// the end of the most recent hole. So the beginning stays known after pruning, unless another
+    /// hole has followed.
     #[must_use]
     pub fn first_revision(&self) -> Option<u64> {
         let hole_end = self.tip.map(|tip| tip.extent.hole_end).filter(|revision| *revision > 0);
@@ -342,30 +433,35 @@ impl TimelineCatalog {
 
     /// Returns the newest base backup, if an unbroken log leads from it to the last segment.
     pub(super) fn current_base(&self) -> Option<BaseBackup> {
-        let is_current = self.spans.last()?.run? + 1 == self.runs.len() && self.corrupt_tail.is_none();
+        let is_current =
+            self.spans.last()?.run? + 1 == self.runs.len() && self.corrupt_tail.is_none();
         self.bases.last().copied().filter(|_| is_current)
     }
 
-    /// Returns the end of the log if it cannot be restored, because it lies beyond the last restorable span.
+    /// Returns the end of the log if it cannot be restored, because it lies beyond the last
+    /// restorable span.
     #[must_use]
     pub fn unreachable_end(&self) -> Option<TimedRevision> {
         let run = self.runs.last()?;
         let reached = self.spans.last().map_or(run.hole_end, |span| span.last.revision);
-        (reached < run.last_revision()).then(|| TimedRevision { revision: run.last_revision(), time_ms: run.to_ms })
+        (reached < run.last_revision())
+            .then(|| TimedRevision { revision: run.last_revision(), time_ms: run.to_ms })
     }
 
-    /// Returns true if this timeline is older than `other`, and was still being written after `other` began.
+    /// Returns true if this timeline is older than `other`, and was still being written after
+    /// `other` began.
     pub(super) fn overlaps(&self, other: &TimelineCatalog) -> bool {
         self.timeline.number < other.timeline.number
             && self.tip.is_some_and(|tip| tip.extent.complete_until_ms > other.begin_ms)
     }
 
-    /// Returns true if the two timelines overlap, and this one was still being written a whole retention after `other` ended.
+    /// Returns true if the two timelines overlap, and this one was still being written a whole
+    /// retention after `other` ended.
     pub(super) fn outlasts(&self, other: &TimelineCatalog) -> bool {
         let Some((own, last)) = self.tip.zip(other.tip) else { return false };
         let retention_ms = last.retention_ms.or(own.retention_ms).unwrap_or(u64::MAX);
-        let cutoff =
-            [own.extent.complete_until_ms, own.uptime_or_wall_ms()].map(|time_ms| time_ms.saturating_sub(retention_ms));
+        let cutoff = [own.extent.complete_until_ms, own.uptime_or_wall_ms()]
+            .map(|time_ms| time_ms.saturating_sub(retention_ms));
         (self.overlaps(other) || other.overlaps(self))
             && is_before([last.extent.to_ms, last.uptime_or_wall_ms()], cutoff)
     }
@@ -373,26 +469,33 @@ impl TimelineCatalog {
     /// Returns the number of objects, and their size.
     #[must_use]
     pub fn size(&self) -> (usize, u64) {
-        let sizes =
-            self.bases.iter().map(|base| base.bytes).chain(self.objects.iter().map(|object| object.bytes));
+        let sizes = self
+            .bases
+            .iter()
+            .map(|base| base.bytes)
+            .chain(self.objects.iter().map(|object| object.bytes));
         (self.bases.len() + self.objects.len(), sizes.sum())
     }
 
-    /// Returns the last revision that can be restored from a base backup, by replaying the log of its epoch.
+    /// Returns the last revision that can be restored from a base backup, by replaying the log of
+    /// its epoch.
     pub(super) fn last_reachable(&self, base: &BaseBackup) -> TimedRevision {
         let run = self.run_of(base).map(|index| self.runs[index]);
-        let (revision, time_ms) = run.map_or((base.revision, 0), |run| (run.last_revision(), run.to_ms));
+        let (revision, time_ms) =
+            run.map_or((base.revision, 0), |run| (run.last_revision(), run.to_ms));
         TimedRevision { revision, time_ms: time_ms.max(base.time_ms) }
     }
 
     /// Returns the newest span that contains this revision and this epoch.
     pub(super) fn span_of(&self, revision: u64, epoch: u64) -> Option<&RestorableSpan> {
         self.spans.iter().rfind(|RestorableSpan { first, last, epochs, .. }| {
-            (first.revision..=last.revision).contains(&revision) && (epochs.0..=epochs.1).contains(&epoch)
+            (first.revision..=last.revision).contains(&revision)
+                && (epochs.0..=epochs.1).contains(&epoch)
         })
     }
 
-    /// Returns true if `revision` is that of the base backup, or is reached by replaying the log of its epoch.
+    /// Returns true if `revision` is that of the base backup, or is reached by replaying the log of
+    /// its epoch.
     pub(super) fn can_reach(&self, base: &BaseBackup, revision: u64) -> bool {
         (base.revision..=self.last_reachable(base).revision).contains(&revision)
     }
@@ -400,35 +503,53 @@ impl TimelineCatalog {
     /// Returns the base backups from which a point can be restored, in the order of preference.
     pub(super) fn bases_of(&self, point: &ResolvedPoint) -> Vec<BaseBackup> {
         if let Some(path) = &point.replay_path {
-            // Prefer the path in this listing, which may have more base backups than the listing that found the point.
+            // Prefer the path in this listing, which may have more base backups than the listing
+            // that found the point.
             return self.replay_path(point.revision).as_ref().unwrap_or(path).earlier_bases.clone();
         }
 
-        // Take the newest base backup first, but one from after the requested time last, since it may have later users.
+        // Take the newest base backup first, but one from after the requested time last, since it
+        // may have later users.
         let ResolvedPoint { revision, epoch, requested_ms, .. } = *point;
-        let earlier =
-            self.bases.iter().rev().filter(|base| base.epoch == epoch && self.can_reach(base, revision));
+        let earlier = self
+            .bases
+            .iter()
+            .rev()
+            .filter(|base| base.epoch == epoch && self.can_reach(base, revision));
         let mut bases = Vec::from_iter(earlier.copied());
         bases.sort_by_key(|base| base.time_ms > requested_ms);
 
-        // Without an earlier base backup, use a later one whose history still includes the revision.
+        // Without an earlier base backup, use a later one whose history still includes the
+        // revision.
         let span = self.span_of(revision, epoch).filter(|_| bases.is_empty());
         let epochs = epoch..=span.map_or(epoch, |span| span.epochs.1);
-        let has_revision = |base: &&BaseBackup| (base.compacted..=base.revision).contains(&revision);
-        bases.extend(self.bases.iter().filter(has_revision).find(|base| epochs.contains(&base.epoch)));
+        let has_revision =
+            |base: &&BaseBackup| (base.compacted..=base.revision).contains(&revision);
+        bases.extend(
+            self.bases.iter().filter(has_revision).find(|base| epochs.contains(&base.epoch)),
+        );
         bases
     }
 
-    pub(super) fn error(&self, reason: UnrestorableReason, nearest: [Option<u64>; 2]) -> UnrestorablePoint {
+    pub(super) fn error(
+        &self,
+        reason: UnrestorableReason,
+        nearest: [Option<u64>; 2],
+    ) -> UnrestorablePoint {
         UnrestorablePoint { timeline: self.timeline.number, reason, nearest }
     }
 
-    /// Returns the error for a revision that is in no restorable span, with the nearest revisions that are.
+    /// Returns the error for a revision that is in no restorable span, with the nearest revisions
+    /// that are.
     pub(super) fn outside_spans_error(&self, revision: u64) -> UnrestorablePoint {
         let before =
             self.spans.iter().map(|span| span.last.revision).filter(|last| *last <= revision).max();
-        let after =
-            self.spans.iter().map(|span| span.first.revision).filter(|first| *first >= revision).min();
+        let after = self
+            .spans
+            .iter()
+            .map(|span| span.first.revision)
+            .filter(|first| *first >= revision)
+            .min();
         let reason = match (before.and_then(|last| self.losses.get(&(last + 1))), before, after) {
             _ if self.replay_path(revision).is_some() => UnrestorableReason::UnconfirmedReconnect,
             (Some(loss), ..) => UnrestorableReason::Unreadable(loss.clone()),
@@ -441,35 +562,47 @@ impl TimelineCatalog {
         self.error(reason, [before, after])
     }
 
-    /// Returns the error for a restore point that needs the revisions from `first` on, which cannot be read.
+    /// Returns the error for a restore point that needs the revisions from `first` on, which cannot
+    /// be read.
     pub(super) fn unreadable_error(&self, first: u64, cause: ArchiveError) -> UnrestorablePoint {
         let spans = self.spans.iter().filter(|span| span.first.revision < first);
         let before = spans.map(|span| span.last.revision.min(first - 1)).max();
-        let after = self.bases.iter().map(|base| base.revision).filter(|revision| *revision >= first).min();
+        let after =
+            self.bases.iter().map(|base| base.revision).filter(|revision| *revision >= first).min();
         let nearest = if cause.is_loss() { [before, after] } else { [None; 2] };
         self.error(UnrestorableReason::Unreadable(cause), nearest)
     }
 }
 
-/// Returns the greatest stored reading of the uptime clock. Format 1 stores none, so there it is the last wall-clock time.
+/// Returns the greatest stored reading of the uptime clock. Format 1 stores none, so there it is
+/// the last wall-clock time.
 pub(super) fn latest_uptime_ms(catalogs: &[TimelineCatalog]) -> Option<u64> {
-    let tips = catalogs.iter().filter_map(|catalog| catalog.tip).map(|tip| (tip.uptime_ms, tip.uptime_or_wall_ms()));
-    let bases = catalogs.iter().flat_map(|catalog| &catalog.bases).map(|base| (base.uptime_ms, base.uptime_or_wall_ms()));
+    let tips = catalogs
+        .iter()
+        .filter_map(|catalog| catalog.tip)
+        .map(|tip| (tip.uptime_ms, tip.uptime_or_wall_ms()));
+    let bases = catalogs
+        .iter()
+        .flat_map(|catalog| &catalog.bases)
+        .map(|base| (base.uptime_ms, base.uptime_or_wall_ms()));
     tips.chain(bases).max().map(|stamps| stamps.1)
 }
 
-/// Returns true if the log continues from the end of `span` to the last of `runs`, interrupted only by reconnect points.
+/// Returns true if the log continues from the end of `span` to the last of `runs`, interrupted only
+/// by reconnect points.
 fn is_joined_by_reconnects(runs: &[ArchiveExtent], span: &RestorableSpan) -> bool {
     let joined = runs.chunk_by(is_contiguous).next_back().unwrap_or_default();
     joined.iter().any(|run| run.epoch > span.epochs.1 && has_state(run, span.last.revision))
 }
 
-/// Returns true if no revision is missing between two consecutive runs, so that only a reconnect point separates them.
+/// Returns true if no revision is missing between two consecutive runs, so that only a reconnect
+/// point separates them.
 pub(super) fn is_contiguous(one: &ArchiveExtent, next: &ArchiveExtent) -> bool {
     (one.end.revision, one.hole_end) == (next.start.revision, next.hole_end)
 }
 
 /// Returns true if a run contains `revision`, or begins directly after it.
 pub(super) fn has_state(run: &ArchiveExtent, revision: u64) -> bool {
-    (run.hole_end.max(run.start.revision.saturating_sub(1))..=run.last_revision()).contains(&revision)
+    (run.hole_end.max(run.start.revision.saturating_sub(1))..=run.last_revision())
+        .contains(&revision)
 }

@@ -1,17 +1,26 @@
 //! The three clocks of an archive.
 //!
-//! - The **wall clock** gives the times of restore points. It is the bucket's clock, or for a directory the archiver's.
+//! - The **wall clock** gives the times of restore points. It is the bucket's clock, or for a
+//!   directory the archiver's.
 //! - The **monotonic clock** of a process measures pauses and the lag.
-//! - The **uptime clock** advances only while an archiver runs. Each segment and base backup stores its reading, and an archiver continues from the greatest stored reading, using its monotonic clock. So a wrong date cannot move it. An object expires only when its retention has passed on both the uptime clock and the wall clock.
+//! - The **uptime clock** advances only while an archiver runs. Each segment and base backup stores
+//!   its reading, and an archiver continues from the greatest stored reading, using its monotonic
+//!   clock. So a wrong date cannot move it. An object expires only when its retention has passed on
+//!   both the uptime clock and the wall clock.
 
 /// The resolution of HTTP's `Date` header.
 const DATE_RESOLUTION_MS: i64 = 1000;
-/// The upper limit of the safety margin by which an object must be past the cutoff on the uptime clock before it expires.
+/// The upper limit of the safety margin by which an object must be past the cutoff on the uptime
+/// clock before it expires.
 const MAX_MARGIN_MS: u64 = 3600 * 1000;
 
-/// Returns true if an object is older than `cutoff` on both clocks. Each argument is `[wall clock, uptime clock]`.
+/// Returns true if an object is older than `cutoff` on both clocks. Each argument is
+/// `[wall clock, uptime clock]`.
 ///
-/// An archiver that starts while another is running misses the time since the last stored segment, so the other archiver overestimates the age of its objects on the uptime clock. The wall clock normally prevents an early expiry then. Since the wall clock may be wrong too, the uptime clock must be past the cutoff by a margin: half of the excess on the wall clock, and at most an hour.
+/// An archiver that starts while another is running misses the time since the last stored segment,
+/// so the other archiver overestimates the age of its objects on the uptime clock. The wall clock
+/// normally prevents an early expiry then. Since the wall clock may be wrong too, the uptime clock
+/// must be past the cutoff by a margin: half of the excess on the wall clock, and at most an hour.
 pub(super) fn is_before(object: [u64; 2], cutoff: [u64; 2]) -> bool {
     // How far the object is past the cutoff on each clock, or `None` if it is not past it.
     let [wall_ms, uptime_ms] = [0, 1].map(|index| cutoff[index].checked_sub(object[index]));
@@ -27,7 +36,8 @@ pub struct ClockReading {
     pub mono_ms: u64,
 }
 
-/// The clock that advances only while an archiver runs, kept as its offset from the monotonic clock. `None` until it is set.
+/// The clock that advances only while an archiver runs, kept as its offset from the monotonic
+/// clock. `None` until it is set.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct UptimeClock(Option<i64>);
 
@@ -51,24 +61,30 @@ pub struct RemoteClock {
 }
 
 impl RemoteClock {
-    /// Narrows the estimate by the `Date` header of a response, given the monotonic times at which the request began and ended.
+    /// Narrows the estimate by the `Date` header of a response, given the monotonic times at which
+    /// the request began and ended.
     pub fn observe(&mut self, date_ms: i64, sent_ms: u64, received_ms: u64) {
         let low = date_ms - received_ms.cast_signed();
         let high = low.max(date_ms + DATE_RESOLUTION_MS - sent_ms.cast_signed());
 
-        // Earlier bounds that contradict this response are discarded, since the server's clock must have been set.
-        let known = self.offsets.filter(|bounds| bounds.0 <= high + DATE_RESOLUTION_MS && low <= bounds.1 + DATE_RESOLUTION_MS);
+        // Earlier bounds that contradict this response are discarded, since the server's clock must
+        // have been set.
+        let known = self.offsets.filter(|bounds| {
+            bounds.0 <= high + DATE_RESOLUTION_MS && low <= bounds.1 + DATE_RESOLUTION_MS
+        });
         let (least, most) = known.unwrap_or((low, high));
         self.offsets = Some((least.clamp(low, high), most.clamp(low, high)));
     }
 
-    /// Returns the server's time. The local wall clock has a finer resolution, so it is used as long as it agrees with the estimate.
+    /// Returns the server's time. The local wall clock has a finer resolution, so it is used as
+    /// long as it agrees with the estimate.
     #[must_use]
     pub fn wall_ms(&self, local: ClockReading) -> u64 {
         let offset = local.wall_ms.cast_signed() - local.mono_ms.cast_signed();
         match self.offsets {
             Some((least, most))
-                if !(least - DATE_RESOLUTION_MS / 2..=most + DATE_RESOLUTION_MS / 2).contains(&offset) =>
+                if !(least - DATE_RESOLUTION_MS / 2..=most + DATE_RESOLUTION_MS / 2)
+                    .contains(&offset) =>
             {
                 local.mono_ms.saturating_add_signed(least.midpoint(most))
             }

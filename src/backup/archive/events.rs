@@ -1,4 +1,5 @@
-//! Holds the events of a revision in the protobuf encoding of the watch response. They stay encoded, because a large delete needs five times the memory once it is decoded.
+//! Holds the events of a revision in the protobuf encoding of the watch response. They stay
+//! encoded, because a large delete needs five times the memory once it is decoded.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ const EVENTS_FIELD: u32 = 11;
 #[derive(Clone, Debug, Default)]
 pub struct EncodedEvents(pub Bytes);
 
-/// A fingerprint of a revision's events, which still matches after a compaction at that revision. Each sum is 0 only if it covers no event.
+/// A fingerprint of a revision's events, which still matches after a compaction at that revision.
+/// Each sum is 0 only if it covers no event.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct RevisionDigest {
     /// The sum of the checksums of the puts that are the last event of their key.
@@ -28,13 +30,15 @@ pub(super) struct RevisionDigest {
 }
 
 impl RevisionDigest {
-    /// Returns true if `resent` is the digest of the same revision. Deletes are only compared if there are no puts, because etcd 3.4 drops the deletes of the compacted revision.
+    /// Returns true if `resent` is the digest of the same revision. Deletes are only compared if
+    /// there are no puts, because etcd 3.4 drops the deletes of the compacted revision.
     pub(super) fn matches(self, resent: RevisionDigest) -> bool {
         self.puts == resent.puts && (self.puts > 0 || self.deletes == resent.deletes)
     }
 }
 
-/// Removes the next event from `bytes`, and returns it as a `KeyValue`, with version 0 for a delete. Returns `None` at the end or at a malformed field, which is not consumed.
+/// Removes the next event from `bytes`, and returns it as a `KeyValue`, with version 0 for a
+/// delete. Returns `None` at the end or at a malformed field, which is not consumed.
 fn take_event(bytes: &mut Bytes) -> Option<KeyValue> {
     let mut rest = bytes.clone();
     while rest.has_remaining() {
@@ -68,7 +72,9 @@ impl EncodedEvents {
         std::iter::from_fn(move || take_event(&mut rest))
     }
 
-    /// Removes the events of the first revision, and returns that revision with them, without copying. Returns `None` at the end. An invalid event also gives `None`, and nothing is removed then.
+    /// Removes the events of the first revision, and returns that revision with them, without
+    /// copying. Returns `None` at the end. An invalid event also gives `None`, and nothing is
+    /// removed then.
     pub fn take_revision(&mut self) -> Option<(u64, EncodedEvents)> {
         // Find the length of the fields that belong to the first revision.
         let mut rest = self.0.clone();
@@ -92,7 +98,8 @@ impl EncodedEvents {
         }
 
         let mut events = self.0.split_to(len);
-        // Skip the fields before the first event, such as the response header, which are not part of the history.
+        // Skip the fields before the first event, such as the response header, which are not part
+        // of the history.
         let mut rest = events.clone();
         while let Ok((field, kind)) = decode_key(&mut rest)
             && field != EVENTS_FIELD

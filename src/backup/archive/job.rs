@@ -1,22 +1,25 @@
-//! The jobs that an archiver runs in its bucket. Each job blocks its thread, and jobs of different kinds run concurrently.
+//! The jobs that an archiver runs in its bucket. Each job blocks its thread, and jobs of different
+//! kinds run concurrently.
 
 use std::io::{Read, Seek};
 
 use super::catalog::TimelineCatalog;
-use super::layout::{BaseBackup, ArchiveError, LogObject, AppendOutcome, ArchiveTimeline};
+use super::layout::{AppendOutcome, ArchiveError, ArchiveTimeline, BaseBackup, LogObject};
 use super::merge::{LogMergeOutcome, merge};
-use super::restore_point::RestorePoint;
 use super::prune::{PruneOptions, PruneOutcome, prune, replace_expired};
-use super::segment::{ArchiveSegmentHeader, ArchivePosition, ArchiveSegment};
+use super::restore_point::RestorePoint;
+use super::segment::{ArchivePosition, ArchiveSegment, ArchiveSegmentHeader};
 
 /// A blocking operation on the bucket, which the archiver's driver runs on a separate thread.
 #[derive(Debug)]
 pub enum BucketJob {
-    /// Appends a segment to the log. The position is the start of the preceding segment, if there is one.
+    /// Appends a segment to the log. The position is the start of the preceding segment, if there
+    /// is one.
     Store(Box<ArchiveSegment>, Option<ArchivePosition>),
     /// Stores the downloaded backup.
     Upload(BaseBackup),
-    /// Stores the downloaded backup on a full volume, and deletes all objects of the timeline, which have expired.
+    /// Stores the downloaded backup on a full volume, and deletes all objects of the timeline,
+    /// which have expired.
     Replace {
         /// The downloaded backup.
         base: BaseBackup,
@@ -38,7 +41,8 @@ pub enum BucketJob {
 pub enum BucketJobResult {
     /// The result of [`BucketJob::Store`].
     Stored(Result<AppendOutcome, ArchiveError>),
-    /// The result of [`BucketJob::Upload`] or [`BucketJob::Replace`]: the stored base backup, with its size.
+    /// The result of [`BucketJob::Upload`] or [`BucketJob::Replace`]: the stored base backup, with
+    /// its size.
     Uploaded(Result<BaseBackup, ArchiveError>),
     /// The result of [`BucketJob::Check`].
     TimelineCheck(Result<Box<TimelineCheck>, ArchiveError>),
@@ -58,7 +62,8 @@ pub struct TimelineCheck {
     pub(super) loss: Option<ArchiveError>,
     /// The size of the log after the newest base backup.
     pub(super) log_bytes: u64,
-    /// The wall-clock time before which every write can be restored. If nothing can be restored, it is the start of the timeline.
+    /// The wall-clock time before which every write can be restored. If nothing can be restored, it
+    /// is the start of the timeline.
     pub(super) complete_until_ms: Option<u64>,
 }
 
@@ -66,8 +71,9 @@ impl TimelineCheck {
     pub(super) fn from_catalog(catalog: &TimelineCatalog) -> TimelineCheck {
         let complete_until_ms = catalog.spans.last().map(|span| span.complete_until_ms);
         let newest_base = catalog.bases.last().copied();
-        let is_later =
-            |object: &&LogObject| newest_base.is_none_or(|base| object.extent.start.revision > base.revision);
+        let is_later = |object: &&LogObject| {
+            newest_base.is_none_or(|base| object.extent.start.revision > base.revision)
+        };
         TimelineCheck {
             tip: catalog.tip,
             newest_base,
@@ -84,29 +90,40 @@ impl BucketJob {
     ///
     /// # Panics
     /// When the job stores a backup, and there is none.
-    pub fn run(self, timeline: &ArchiveTimeline, backup: Option<impl Read + Seek>) -> BucketJobResult {
-        let upload = |base: BaseBackup, expired: Option<(ArchiveSegmentHeader, Option<BaseBackup>)>| {
-            let mut backup = backup.expect("an upload follows a download");
-            backup.rewind()?;
-            let bytes = match expired {
-                Some(expired) => replace_expired(timeline, expired, &base, backup)?,
-                None => timeline.write_base(&base, backup)?,
+    pub fn run(
+        self,
+        timeline: &ArchiveTimeline,
+        backup: Option<impl Read + Seek>,
+    ) -> BucketJobResult {
+        let upload =
+            |base: BaseBackup, expired: Option<(ArchiveSegmentHeader, Option<BaseBackup>)>| {
+                let mut backup = backup.expect("an upload follows a download");
+                backup.rewind()?;
+                let bytes = match expired {
+                    Some(expired) => replace_expired(timeline, expired, &base, backup)?,
+                    None => timeline.write_base(&base, backup)?,
+                };
+                Ok(BaseBackup { bytes, ..base })
             };
-            Ok(BaseBackup { bytes, ..base })
-        };
 
         match self {
-            BucketJob::Store(segment, previous) => BucketJobResult::Stored(timeline.store(&segment, previous)),
+            BucketJob::Store(segment, previous) => {
+                BucketJobResult::Stored(timeline.store(&segment, previous))
+            }
             BucketJob::Upload(base) => BucketJobResult::Uploaded(upload(base, None)),
             BucketJob::Replace { base, expired_tip, expired_base } => {
                 BucketJobResult::Uploaded(upload(base, Some((*expired_tip, expired_base))))
             }
             BucketJob::Check => {
                 let catalog = TimelineCatalog::read(timeline, Some(RestorePoint::LATEST));
-                BucketJobResult::TimelineCheck(catalog.map(|listed| TimelineCheck::from_catalog(&listed).into()))
+                BucketJobResult::TimelineCheck(
+                    catalog.map(|listed| TimelineCheck::from_catalog(&listed).into()),
+                )
             }
             BucketJob::Prune(policy) => BucketJobResult::Pruned(prune(&timeline.bucket, policy)),
-            BucketJob::Merge(fan_in, from) => BucketJobResult::Merged(merge(timeline, fan_in, from)),
+            BucketJob::Merge(fan_in, from) => {
+                BucketJobResult::Merged(merge(timeline, fan_in, from))
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Names, lists and reads the objects of an archive, through a [`ArchiveBucket`].
+//! Names, lists and reads the objects of an archive, through an [`ArchiveBucket`].
 //!
 //! ```text
 //!   mokv-archive                                                     marks the location
@@ -8,9 +8,12 @@
 //!   timeline-1/log/END-START-HOLE-EPOCH-FROM-TO-COMPLETE-LEVEL.pack  a pack: merged segments
 //! ```
 //!
-//! START and END are positions, written as `REVISION.IDLE`. The name of a segment omits `.0`, so it equals its name in format 1.
+//! START and END are positions, written as `REVISION.IDLE`. The name of a segment omits `.0`, so it
+//! equals its name in format 1.
 //!
-//! A pack's name has all fields of its [`ArchiveExtent`], so a listing alone shows what can be restored. The name begins with END, so the pack sorts after the objects that it replaces. If a merge deletes one of those during a listing, the listing therefore still finds the pack.
+//! A pack's name has all fields of its [`ArchiveExtent`], so a listing alone shows what can be
+//! restored. The name begins with END, so the pack sorts after the objects that it replaces. If a
+//! merge deletes one of those during a listing, the listing therefore still finds the pack.
 
 use std::cmp::Reverse;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
@@ -23,7 +26,9 @@ use flate2::bufread::GzEncoder;
 use flate2::write::GzDecoder;
 use thiserror::Error;
 
-use super::segment::{SegmentDecodeError, ArchiveExtent, MAX_NUMBER, ArchivePosition, ArchiveSegment, VERSION};
+use super::segment::{
+    ArchiveExtent, ArchivePosition, ArchiveSegment, MAX_NUMBER, SegmentDecodeError, VERSION,
+};
 
 /// The name of the object that marks a location as an archive.
 pub const MARKER: &str = "mokv-archive";
@@ -34,7 +39,8 @@ const CHUNK_BYTES: u64 = 8 << 20;
 /// The maximum number of objects in one delete request.
 const MAX_DELETES: usize = 64;
 
-/// The storage of an archive: a directory or a cloud bucket. An object appears whole or not at all, and is durable once it appears.
+/// The storage of an archive: a directory or a cloud bucket. An object appears whole or not at all,
+/// and is durable once it appears.
 ///
 /// Only a missing object gives [`ErrorKind::NotFound`]; a missing bucket does not.
 pub trait ArchiveBucket: Send + Sync {
@@ -44,7 +50,8 @@ pub trait ArchiveBucket: Send + Sync {
     /// Returns the names of the top-level folders.
     fn folders(&self) -> io::Result<Vec<String>>;
 
-    /// Calls `each` with the name and size of every object in `folder` whose name sorts after `after`, in any order.
+    /// Calls `each` with the name and size of every object in `folder` whose name sorts after
+    /// `after`, in any order.
     fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()>;
 
     /// Returns an object, or a part of it.
@@ -71,7 +78,8 @@ pub fn marker() -> Bytes {
     format!("{MARKER_TEXT}{VERSION}\n").into()
 }
 
-/// Returns the format that the [`MARKER`] object states, 0 if it states none, or `None` if the object does not exist.
+/// Returns the format that the [`MARKER`] object states, 0 if it states none, or `None` if the
+/// object does not exist.
 ///
 /// # Errors
 /// When the bucket fails, or the format is that of a later release.
@@ -80,9 +88,12 @@ pub fn marked_format(bucket: &dyn ArchiveBucket) -> Result<Option<u32>, ArchiveE
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => String::from_utf8_lossy_owned(read?.into()),
     };
-    match text.trim().strip_prefix(MARKER_TEXT).and_then(|number| number.parse().ok()).unwrap_or(0) {
+    match text.trim().strip_prefix(MARKER_TEXT).and_then(|number| number.parse().ok()).unwrap_or(0)
+    {
         format @ ..=VERSION => Ok(Some(format)),
-        format => Err(ArchiveError::Newer("the archive".to_owned(), SegmentDecodeError::Newer(format))),
+        format => {
+            Err(ArchiveError::Newer("the archive".to_owned(), SegmentDecodeError::Newer(format)))
+        }
     }
 }
 
@@ -133,7 +144,8 @@ impl ArchiveError {
     }
 }
 
-/// A full backup in an archive, as the name of its object describes it. Base backups sort in the order of the history: by epoch, and then by revision.
+/// A full backup in an archive, as the name of its object describes it. Base backups sort in the
+/// order of the history: by epoch, and then by revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseBackup {
     /// The epoch of the log segments that continue this backup.
@@ -153,7 +165,8 @@ pub struct BaseBackup {
 }
 
 impl BaseBackup {
-    /// Returns the reading of the uptime clock. Format 1 has none, so its wall-clock time is used instead.
+    /// Returns the reading of the uptime clock. Format 1 has none, so its wall-clock time is used
+    /// instead.
     pub(super) fn uptime_or_wall_ms(&self) -> u64 {
         if self.uptime_ms == 0 { self.time_ms } else { self.uptime_ms }
     }
@@ -162,7 +175,8 @@ impl BaseBackup {
 /// An object of the log: a single segment, or a pack of merged segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogObject {
-    /// The part of the log in this object. A segment's name gives only its start, so `end` equals `start` until the header is read.
+    /// The part of the log in this object. A segment's name gives only its start, so `end` equals
+    /// `start` until the header is read.
     pub(super) extent: ArchiveExtent,
     /// True if the whole extent was read from a segment's header or a pack's name.
     pub(super) has_full_extent: bool,
@@ -173,7 +187,10 @@ pub(super) struct LogObject {
 
 impl LogObject {
     pub(super) fn segment(start: ArchivePosition) -> LogObject {
-        LogObject { extent: ArchiveExtent { start, end: start, ..ArchiveExtent::default() }, ..LogObject::default() }
+        LogObject {
+            extent: ArchiveExtent { start, end: start, ..ArchiveExtent::default() },
+            ..LogObject::default()
+        }
     }
 
     fn name(&self) -> String {
@@ -182,25 +199,36 @@ impl LogObject {
             level,
             ..
         } = *self;
-        let show = |ArchivePosition { revision, idle_count }| format!("{revision:016}.{idle_count:010}");
+        let show =
+            |ArchivePosition { revision, idle_count }| format!("{revision:016}.{idle_count:010}");
         match (level, start.idle_count) {
             (0, 0) => format!("{:016}", start.revision),
             (0, _) => show(start),
             _ => {
                 let end = show(end);
                 let start = show(start);
-                format!("{end}-{start}-{hole_end}-{epoch}-{from_ms}-{to_ms}-{complete_until_ms}-{level}.pack")
+                format!(
+                    "{end}-{start}-{hole_end}-{epoch}-{from_ms}-{to_ms}-{complete_until_ms}-{level}.pack"
+                )
             }
         }
     }
 
     fn parse(name: &str, bytes: u64) -> Option<LogObject> {
-        let [a, b, c, d, hole_end, epoch, from_ms, to_ms, complete_until_ms, level] = parse_numbers(name);
-        let [end, start] = [(a, b), (c, d)].map(|(revision, idle_count)| ArchivePosition { revision, idle_count });
-        let extent = ArchiveExtent { start, end, hole_end, epoch, from_ms, to_ms, complete_until_ms };
+        let [a, b, c, d, hole_end, epoch, from_ms, to_ms, complete_until_ms, level] =
+            parse_numbers(name);
+        let [end, start] =
+            [(a, b), (c, d)].map(|(revision, idle_count)| ArchivePosition { revision, idle_count });
+        let extent =
+            ArchiveExtent { start, end, hole_end, epoch, from_ms, to_ms, complete_until_ms };
         let object = match level.try_into().ok()? {
             0 => LogObject { bytes, ..LogObject::segment(end) },
-            level => extent.is_valid().then_some(LogObject { extent, has_full_extent: true, level, bytes })?,
+            level => extent.is_valid().then_some(LogObject {
+                extent,
+                has_full_extent: true,
+                level,
+                bytes,
+            })?,
         };
         (object.name() == name).then_some(object)
     }
@@ -215,15 +243,21 @@ impl LogObject {
 
 /// Returns the numbers in a name, and 0 for each that is absent or invalid.
 fn parse_numbers<const N: usize>(name: &str) -> [u64; N] {
-    let mut parts = name.split(['-', '.']).map(|part| part.parse().ok().filter(|number| *number <= MAX_NUMBER));
+    let mut parts =
+        name.split(['-', '.']).map(|part| part.parse().ok().filter(|number| *number <= MAX_NUMBER));
     [(); N].map(|()| parts.next().flatten().unwrap_or(0))
 }
 
-/// Returns the position of the segment that must never be deleted: the newest one whose name an archiver of format 1 can parse.
+/// Returns the position of the segment that must never be deleted: the newest one whose name an
+/// archiver of format 1 can parse.
 ///
-/// Such an old archiver stops when it finds a segment of format 2. If it found no segment, it would start a new log and prune the archive.
+/// Such an old archiver stops when it finds a segment of format 2. If it found no segment, it would
+/// start a new log and prune the archive.
 pub(super) fn format_1_guard(listing: &[LogObject]) -> Option<ArchivePosition> {
-    listing.iter().rfind(|object| object.level == 0 && object.extent.start.idle_count == 0).map(|object| object.extent.start)
+    listing
+        .iter()
+        .rfind(|object| object.level == 0 && object.extent.start.idle_count == 0)
+        .map(|object| object.extent.start)
 }
 
 /// The result of an attempt to extend the log.
@@ -233,7 +267,8 @@ pub enum AppendOutcome {
     Created(u64),
     /// Another archiver has already stored this segment, of this size, at the same position.
     Existing(Box<ArchiveSegment>, u64),
-    /// The position is not the end of the log: it was already merged or pruned, or the preceding segment is lost.
+    /// The position is not the end of the log: it was already merged or pruned, or the preceding
+    /// segment is lost.
     Detached,
     /// A corrupt object already has the segment's name.
     Blocked(ArchiveError),
@@ -271,7 +306,15 @@ impl ArchiveTimeline {
     /// Returns the object name of a base backup.
     #[must_use]
     pub fn base_name(&self, base: &BaseBackup) -> String {
-        let BaseBackup { revision, time_ms, auth_fingerprint: users, epoch, compacted, uptime_ms, .. } = base;
+        let BaseBackup {
+            revision,
+            time_ms,
+            auth_fingerprint: users,
+            epoch,
+            compacted,
+            uptime_ms,
+            ..
+        } = base;
         let front = format!("timeline-{}/base/{revision:016}-{time_ms}-{users}", self.number);
         match uptime_ms {
             0 => format!("{front}.gz"),
@@ -285,7 +328,9 @@ impl ArchiveTimeline {
 
     /// Returns the error that reports the segment starting at `revision` as missing.
     pub(super) fn missing_error(&self, revision: u64) -> ArchiveError {
-        ArchiveError::Missing(self.object_name(&LogObject::segment(ArchivePosition { revision, idle_count: 0 })))
+        ArchiveError::Missing(
+            self.object_name(&LogObject::segment(ArchivePosition { revision, idle_count: 0 })),
+        )
     }
 
     /// Lists the base backups, oldest first.
@@ -298,7 +343,15 @@ impl ArchiveTimeline {
         self.bucket.list(&folder, "", &mut |name, bytes| {
             let [revision, time_ms, users, epoch, compacted, uptime_ms] = parse_numbers(name);
             let compacted = if uptime_ms == 0 { revision } else { compacted };
-            let base = BaseBackup { epoch, revision, uptime_ms, compacted, time_ms, auth_fingerprint: users, bytes };
+            let base = BaseBackup {
+                epoch,
+                revision,
+                uptime_ms,
+                compacted,
+                time_ms,
+                auth_fingerprint: users,
+                bytes,
+            };
 
             // Ignore objects whose name is not exactly that of a base backup.
             if self.base_name(&base) == format!("{folder}/{name}") {
@@ -309,19 +362,22 @@ impl ArchiveTimeline {
         Ok(bases)
     }
 
-    /// Lists at least the segments that begin at `from` or later, and the packs that end there or later.
-    /// The result is sorted by start, and a pack comes before the objects that it contains.
+    /// Lists at least the segments that begin at `from` or later, and the packs that end there or
+    /// later. The result is sorted by start, and a pack comes before the objects that it contains.
     pub(super) fn list(&self, from: ArchivePosition) -> io::Result<Vec<LogObject>> {
         let after = match (from.revision, from.idle_count) {
             (0, _) => String::new(),
             (revision, 0) => format!("{:016}z", revision - 1),
-            (revision, idle_count) => LogObject::segment(ArchivePosition { revision, idle_count: idle_count - 1 }).name(),
+            (revision, idle_count) => {
+                LogObject::segment(ArchivePosition { revision, idle_count: idle_count - 1 }).name()
+            }
         };
 
         let folder = format!("timeline-{}/log", self.number);
         let mut objects = Vec::new();
-        self.bucket
-            .list(&folder, &after, &mut |name, bytes| objects.extend(LogObject::parse(name, bytes)))?;
+        self.bucket.list(&folder, &after, &mut |name, bytes| {
+            objects.extend(LogObject::parse(name, bytes))
+        })?;
 
         objects.sort_unstable_by_key(|object| {
             (object.extent.start, Reverse((object.extent.end, object.level)), object.extent)
@@ -330,47 +386,81 @@ impl ArchiveTimeline {
     }
 
     /// Reads up to `max_bytes` of each object.
-    pub(super) fn fetch(&self, objects: &[LogObject], max_bytes: u64) -> Vec<Result<Bytes, ArchiveError>> {
-        let want = |object: &LogObject| (self.object_name(object), (object.bytes > max_bytes).then_some(0..max_bytes));
+    pub(super) fn fetch(
+        &self,
+        objects: &[LogObject],
+        max_bytes: u64,
+    ) -> Vec<Result<Bytes, ArchiveError>> {
+        let want = |object: &LogObject| {
+            (self.object_name(object), (object.bytes > max_bytes).then_some(0..max_bytes))
+        };
         let wanted = Vec::from_iter(objects.iter().map(want));
         let read = self.bucket.read_each(&wanted).into_iter().zip(wanted);
-        read.map(|(bytes, (name, _))| bytes.map_err(|error| ArchiveError::from_read_error(name, error))).collect()
+        read.map(|(bytes, (name, _))| {
+            bytes.map_err(|error| ArchiveError::from_read_error(name, error))
+        })
+        .collect()
     }
 
-    /// Splits the bytes of an object into its segments, of which there is at least one. Verifies their headers, and that they match the object's name.
-    pub(super) fn split_segments(&self, object: &LogObject, mut bytes: Bytes) -> Result<Vec<ArchiveSegment>, ArchiveError> {
+    /// Splits the bytes of an object into its segments, of which there is at least one. Verifies
+    /// their headers, and that they match the object's name.
+    pub(super) fn split_segments(
+        &self,
+        object: &LogObject,
+        mut bytes: Bytes,
+    ) -> Result<Vec<ArchiveSegment>, ArchiveError> {
         let mut segments = Vec::new();
         while segments.is_empty() || !bytes.is_empty() {
-            segments.push(ArchiveSegment::take(&mut bytes).map_err(|cause| self.decode_error(object, cause))?);
+            segments.push(
+                ArchiveSegment::take(&mut bytes)
+                    .map_err(|cause| self.decode_error(object, cause))?,
+            );
         }
 
         let mut extents = segments[1..].iter().map(|segment| segment.header.extent);
-        let join =
-            |all: ArchiveExtent, next| (object.level > 0 && all.is_continued_by(&next)).then(|| all.join(next));
+        let join = |all: ArchiveExtent, next| {
+            (object.level > 0 && all.is_continued_by(&next)).then(|| all.join(next))
+        };
         match extents.try_fold(segments[0].header.extent, join) {
             Some(all) if all == object.extent => Ok(segments),
-            Some(all) if object.level == 0 && all.start == object.extent.start => match object.has_full_extent {
-                // The header differs from the one read earlier: the segment was merged, and a delayed archiver has reused its name.
-                true => Err(ArchiveError::Missing(self.object_name(object))),
-                false => Ok(segments),
-            },
-            _ => Err(self.decode_error(object, SegmentDecodeError::Corrupt("it does not match its name"))),
+            Some(all) if object.level == 0 && all.start == object.extent.start => {
+                match object.has_full_extent {
+                    // The header differs from the one read earlier: the segment was merged, and a
+                    // delayed archiver has reused its name.
+                    true => Err(ArchiveError::Missing(self.object_name(object))),
+                    false => Ok(segments),
+                }
+            }
+            _ => Err(self
+                .decode_error(object, SegmentDecodeError::Corrupt("it does not match its name"))),
         }
     }
 
-    pub(super) fn decode_error(&self, object: &LogObject, cause: SegmentDecodeError) -> ArchiveError {
+    pub(super) fn decode_error(
+        &self,
+        object: &LogObject,
+        cause: SegmentDecodeError,
+    ) -> ArchiveError {
         ArchiveError::from_decode_error(self.object_name(object), cause)
     }
 
-    pub(super) fn read_segments(&self, object: &LogObject) -> Result<Vec<ArchiveSegment>, ArchiveError> {
+    pub(super) fn read_segments(
+        &self,
+        object: &LogObject,
+    ) -> Result<Vec<ArchiveSegment>, ArchiveError> {
         self.split_segments(object, self.fetch(&[*object], u64::MAX).remove(0)?)
     }
 
-    /// Appends a segment after the one that begins at `previous`. The call is idempotent, so it can be retried after any error.
+    /// Appends a segment after the one that begins at `previous`. The call is idempotent, so it can
+    /// be retried after any error.
     ///
     /// # Errors
     /// When the bucket fails, or has an object of a later release at this name.
-    pub fn store(&self, segment: &ArchiveSegment, previous: Option<ArchivePosition>) -> Result<AppendOutcome, ArchiveError> {
+    pub fn store(
+        &self,
+        segment: &ArchiveSegment,
+        previous: Option<ArchivePosition>,
+    ) -> Result<AppendOutcome, ArchiveError> {
         let ArchiveExtent { start, mut end, .. } = segment.header.extent;
         let object = LogObject::segment(start);
         let bytes = segment.encode();
@@ -378,7 +468,8 @@ impl ArchiveTimeline {
 
         if !self.bucket.create(&self.object_name(&object), bytes)? {
             let bytes = self.fetch(&[object], u64::MAX).remove(0)?;
-            match self.split_segments(&object, bytes.clone()).map(|mut segments| segments.remove(0)) {
+            match self.split_segments(&object, bytes.clone()).map(|mut segments| segments.remove(0))
+            {
                 // An earlier attempt succeeded, or another archiver stored an identical segment.
                 Ok(existing) if existing == *segment => {}
                 Ok(existing) => {
@@ -390,7 +481,9 @@ impl ArchiveTimeline {
             }
         }
 
-        // Merging and pruning free the names of old segments, so a delayed archiver can create one in the middle of the log. Check that the segment fits between the objects around it, or it would start a second branch there.
+        // Merging and pruning free the names of old segments, so a delayed archiver can create one
+        // in the middle of the log. Check that the segment fits between the objects around it, or
+        // it would start a second branch there.
         let around = self.list(previous.unwrap_or(start))?;
         let precedes = |other: &LogObject| match other.level {
             0 => Some(other.extent.start) == previous,
@@ -411,7 +504,8 @@ impl ArchiveTimeline {
         self.bucket.upload(&self.base_name(base), &mut gzipped(backup))
     }
 
-    /// Unpacks a base backup into `out`, and verifies gzip's checksum. Calls `progress` with the number of bytes read so far.
+    /// Unpacks a base backup into `out`, and verifies gzip's checksum. Calls `progress` with the
+    /// number of bytes read so far.
     ///
     /// # Errors
     /// When the object is lost, or the bucket or `out` fails.
@@ -433,7 +527,8 @@ impl ArchiveTimeline {
         for start in (0..base.bytes).step_by(CHUNK_BYTES as usize) {
             let end = base.bytes.min(start + CHUNK_BYTES);
             let chunk = self.bucket.read(&name, Some(start..end));
-            let chunk = chunk.map_err(|error| ArchiveError::from_read_error(name.clone(), error))?;
+            let chunk =
+                chunk.map_err(|error| ArchiveError::from_read_error(name.clone(), error))?;
             decoder.write_all(&chunk).map_err(classify_error)?;
             progress(end);
         }
@@ -441,10 +536,13 @@ impl ArchiveTimeline {
         Ok(decoder.finish().map_err(classify_error)?.flush()?)
     }
 
-    /// Deletes objects. The base backups go first, so that an interruption leaves no base backup without its log.
+    /// Deletes objects. The base backups go first, so that an interruption leaves no base backup
+    /// without its log.
     pub(super) fn delete(&self, bases: &[BaseBackup], objects: &[LogObject]) -> io::Result<()> {
         bases.iter().try_for_each(|base| self.bucket.delete(&[self.base_name(base)]))?;
-        let names = |objects: &[LogObject]| Vec::from_iter(objects.iter().map(|object| self.object_name(object)));
+        let names = |objects: &[LogObject]| {
+            Vec::from_iter(objects.iter().map(|object| self.object_name(object)))
+        };
         objects.chunks(MAX_DELETES).try_for_each(|objects| self.bucket.delete(&names(objects)))
     }
 }

@@ -1,15 +1,20 @@
-//! Resolves a restore point (a revision, a time, or the latest state) to a revision and an epoch of one timeline.
+//! Resolves a restore point (a revision, a time, or the latest state) to a revision and an epoch of
+//! one timeline.
 
 use super::catalog::{TimelineCatalog, has_state};
-use super::restore_point::{RestoreWarning, RestorePoint, ResolvedPoint, UnrestorablePoint};
+use super::restore_point::{ResolvedPoint, RestorePoint, RestoreWarning, UnrestorablePoint};
 use super::times;
 
 impl TimelineCatalog {
     /// Resolves a restore point. `None` selects the latest state of the timeline.
     ///
     /// # Errors
-    /// When the point is in no restorable span, or an object that is needed to resolve it cannot be read.
-    pub fn locate(&self, restore_point: Option<RestorePoint>) -> Result<ResolvedPoint, UnrestorablePoint> {
+    /// When the point is in no restorable span, or an object that is needed to resolve it cannot be
+    /// read.
+    pub fn locate(
+        &self,
+        restore_point: Option<RestorePoint>,
+    ) -> Result<ResolvedPoint, UnrestorablePoint> {
         let newest = self.spans.last().ok_or_else(|| self.outside_spans_error(0))?;
         let (revision, epoch, warning) = match restore_point {
             None => {
@@ -18,9 +23,12 @@ impl TimelineCatalog {
             }
             Some(RestorePoint::Revision(revision)) => (revision, self.epoch_of(revision), None),
             Some(RestorePoint::Time(time_ms)) => match times::find(self, time_ms)? {
-                // The epoch of that time cannot be restored, so use the same revision in another epoch, with a warning.
+                // The epoch of that time cannot be restored, so use the same revision in another
+                // epoch, with a warning.
                 (revision, epoch, warning) if self.span_of(revision, epoch).is_none() => {
-                    let warning = warning.filter(|inexact| !inexact.is_brief()).or(Some(RestoreWarning::OtherEpoch));
+                    let warning = warning
+                        .filter(|inexact| !inexact.is_brief())
+                        .or(Some(RestoreWarning::OtherEpoch));
                     (revision, self.epoch_of(revision), warning)
                 }
                 found => found,
@@ -33,9 +41,12 @@ impl TimelineCatalog {
         let last = span.map(|covering| covering.last).or(path.as_ref().map(|across| across.last));
         let last = last.ok_or_else(|| self.outside_spans_error(revision))?;
 
-        // Reject a time that falls into the gap after a span. Only at the end of the timeline is a warning enough.
-        let requested_ms = if let Some(RestorePoint::Time(time_ms)) = restore_point { time_ms } else { u64::MAX };
-        let is_end = span.is_none_or(|covering| covering == newest) && self.revisions().1 <= revision;
+        // Reject a time that falls into the gap after a span. Only at the end of the timeline is a
+        // warning enough.
+        let requested_ms =
+            if let Some(RestorePoint::Time(time_ms)) = restore_point { time_ms } else { u64::MAX };
+        let is_end =
+            span.is_none_or(|covering| covering == newest) && self.revisions().1 <= revision;
         let is_beyond = revision == last.revision
             && requested_ms > last.time_ms
             && self.usable_replay_path(revision + 1).is_none();
@@ -56,8 +67,16 @@ impl TimelineCatalog {
         let timeline = self.timeline.number;
         let cluster = self.cluster();
         let warning = warning.filter(|candidate| !candidate.is_brief());
-        let mut point =
-            ResolvedPoint { timeline, cluster, revision, time_ms, warning, replay_path: path, epoch, requested_ms };
+        let mut point = ResolvedPoint {
+            timeline,
+            cluster,
+            revision,
+            time_ms,
+            warning,
+            replay_path: path,
+            epoch,
+            requested_ms,
+        };
 
         // Warn if a time can only be restored from a base backup of another epoch.
         if requested_ms < u64::MAX && self.bases_of(&point).iter().all(|base| base.epoch != epoch) {
@@ -66,10 +85,13 @@ impl TimelineCatalog {
         Ok(point)
     }
 
-    /// Returns the latest revision that can be restored, and a warning if the log continues beyond it. `reached` is the end of the newest span.
+    /// Returns the latest revision that can be restored, and a warning if the log continues beyond
+    /// it. `reached` is the end of the newest span.
     fn latest(&self, reached: u64) -> (u64, Option<RestoreWarning>) {
         let revision = match self.replay_path(reached + 1).map(|path| path.last.revision) {
-            Some(end) if !self.trusts_reconnects => return (reached, Some(RestoreWarning::UnconfirmedReconnect(end))),
+            Some(end) if !self.trusts_reconnects => {
+                return (reached, Some(RestoreWarning::UnconfirmedReconnect(end)));
+            }
             end => end.unwrap_or(reached),
         };
         let lost = self.losses.range(revision + 1..).next_back().map(|loss| *loss.0);

@@ -1,15 +1,17 @@
-//! Reads the revisions of a timeline's log in order. Archivers may merge the log's objects meanwhile, so the reader lists the log again when an object has disappeared.
+//! Reads the revisions of a timeline's log in order. Archivers may merge the log's objects
+//! meanwhile, so the reader lists the log again when an object has disappeared.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::catalog::{TimelineCatalog, MAX_LISTINGS};
-use super::layout::{ArchiveError, LogObject, ArchiveTimeline};
+use super::catalog::{MAX_LISTINGS, TimelineCatalog};
+use super::layout::{ArchiveError, ArchiveTimeline, LogObject};
 use super::restore_point::RestorePoint;
-use super::segment::{ArchivedRevision, SegmentContent, ArchiveSegment};
+use super::segment::{ArchiveSegment, ArchivedRevision, SegmentContent};
 
-/// The limits of one read-ahead batch: the number of objects, and the total size at which no more are added.
+/// The limits of one read-ahead batch: the number of objects, and the total size at which no more
+/// are added.
 const READ_AHEAD: (usize, u64) = (32, 16 << 20);
 
 /// The revisions of one segment that lie within the requested range.
@@ -25,16 +27,19 @@ pub struct SegmentSlice {
 
 /// An iterator that returns each revision of a range once, segment by segment.
 ///
-/// An error carries the first revision that cannot be read. The iteration then continues with the next readable revision.
+/// An error carries the first revision that cannot be read. The iteration then continues with the
+/// next readable revision.
 pub struct ArchiveLogReader {
     timeline: ArchiveTimeline,
-    /// The missing or corrupt parts of the log that the listing found, keyed by their first revision.
+    /// The missing or corrupt parts of the log that the listing found, keyed by their first
+    /// revision.
     losses: BTreeMap<u64, ArchiveError>,
     /// The objects that were not requested yet.
     unfetched: VecDeque<LogObject>,
     /// The size of the objects that were not decoded yet.
     pub(super) remaining_bytes: u64,
-    /// True if the segments that an idle source leaves, with probes but no revision, are returned too.
+    /// True if the segments that an idle source leaves, with probes but no revision, are returned
+    /// too.
     includes_idle_segments: bool,
     /// The objects that were fetched, but not split into segments yet.
     fetched: VecDeque<(LogObject, Result<Bytes, ArchiveError>)>,
@@ -60,7 +65,8 @@ impl TimelineCatalog {
     }
 
     fn read_log(&self, first: u64, last: u64, includes_idle_segments: bool) -> ArchiveLogReader {
-        // An object is wanted if it has a revision of the range. One with only probes has `start == end`.
+        // An object is wanted if it has a revision of the range. One with only probes has
+        // `start == end`.
         let is_wanted = |LogObject { extent, .. }: &&LogObject| {
             let start = extent.start.revision.max(first);
             let end = extent.end.revision.min(last + 1);
@@ -92,7 +98,10 @@ impl ArchiveLogReader {
         let (max_objects, max_bytes) = READ_AHEAD;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        while batch.len() < max_objects && batch_bytes < max_bytes && let Some(object) = self.unfetched.pop_front() {
+        while batch.len() < max_objects
+            && batch_bytes < max_bytes
+            && let Some(object) = self.unfetched.pop_front()
+        {
             batch_bytes += object.bytes;
             batch.push(object);
         }
@@ -101,7 +110,8 @@ impl ArchiveLogReader {
         self.fetched = batch.into_iter().zip(contents).collect();
     }
 
-    /// Returns the next segment and the object that contains it. Lists the log again if an object has disappeared.
+    /// Returns the next segment and the object that contains it. Lists the log again if an object
+    /// has disappeared.
     fn next_segment(&mut self) -> Result<Option<(LogObject, ArchiveSegment)>, UnreadableObject> {
         while self.segments.is_empty() {
             if self.fetched.is_empty() {
@@ -112,20 +122,30 @@ impl ArchiveLogReader {
             self.remaining_bytes -= object.bytes;
 
             match bytes.and_then(|bytes| self.timeline.split_segments(&object, bytes)) {
-                Ok(segments) => self.segments = segments.into_iter().map(|segment| (object, segment)).collect(),
+                Ok(segments) => {
+                    self.segments = segments.into_iter().map(|segment| (object, segment)).collect()
+                }
                 Err(ArchiveError::Missing(_)) if self.relist_count < MAX_LISTINGS => {
                     // The object was probably merged into a pack since the listing.
                     let read = |since| {
-                        TimelineCatalog::read(&self.timeline, since).map_err(|error| (Box::new(object), error))
+                        TimelineCatalog::read(&self.timeline, since)
+                            .map_err(|error| (Box::new(object), error))
                     };
 
-                    // The short listing begins at the newest base backup. List everything if the reader still needs earlier segments.
+                    // The short listing begins at the newest base backup. List everything if the
+                    // reader still needs earlier segments.
                     let mut catalog = read(Some(RestorePoint::LATEST))?;
-                    if self.includes_idle_segments || catalog.bases.iter().any(|base| base.revision >= self.next_revision) {
+                    if self.includes_idle_segments
+                        || catalog.bases.iter().any(|base| base.revision >= self.next_revision)
+                    {
                         catalog = read(None)?;
                     }
 
-                    let log = catalog.read_log(self.next_revision, self.last_revision, self.includes_idle_segments);
+                    let log = catalog.read_log(
+                        self.next_revision,
+                        self.last_revision,
+                        self.includes_idle_segments,
+                    );
                     *self = ArchiveLogReader { relist_count: self.relist_count + 1, ..log };
                 }
                 Err(error) => return Err((Box::new(object), error)),
@@ -135,7 +155,8 @@ impl ArchiveLogReader {
         Ok(self.segments.pop_front())
     }
 
-    /// Skips the unreadable revisions before `next_revision`. Returns the first of them, and the cause.
+    /// Skips the unreadable revisions before `next_revision`. Returns the first of them, and the
+    /// cause.
     fn skip_to(&mut self, next_revision: u64) -> (u64, ArchiveError) {
         let first = std::mem::replace(&mut self.next_revision, next_revision);
         (first, self.losses.remove(&first).unwrap_or_else(|| self.timeline.missing_error(first)))
@@ -147,14 +168,17 @@ impl Iterator for ArchiveLogReader {
 
     fn next(&mut self) -> Option<Self::Item> {
         // Segments with only probes can follow the last revision. They start at `last + 1`.
-        let last_start = if self.includes_idle_segments { self.last_revision + 1 } else { self.last_revision };
+        let last_start =
+            if self.includes_idle_segments { self.last_revision + 1 } else { self.last_revision };
 
         while self.next_revision <= last_start {
             let first = self.next_revision;
             let (object, segment) = match self.next_segment() {
                 Ok(Some(next)) => next,
                 // The log ends before the requested range does.
-                Ok(None) if first <= self.last_revision => return Some(Err(self.skip_to(self.last_revision + 1))),
+                Ok(None) if first <= self.last_revision => {
+                    return Some(Err(self.skip_to(self.last_revision + 1)));
+                }
                 Ok(None) => return None,
                 Err((object, error)) => {
                     self.next_revision = first.max(object.extent.end.revision);
@@ -165,7 +189,8 @@ impl Iterator for ArchiveLogReader {
             let start = segment.header.extent.start.revision;
             let end = segment.header.extent.end.revision;
 
-            // Revisions are missing before this segment. Report them, and keep the segment for the next call.
+            // Revisions are missing before this segment. Report them, and keep the segment for the
+            // next call.
             if start > first {
                 self.segments.push_front((object, segment));
                 return Some(Err(self.skip_to(start)));
@@ -181,7 +206,9 @@ impl Iterator for ArchiveLogReader {
             self.relist_count = 0;
             let SegmentContent { mut changes, leases, .. } = match segment.content() {
                 Ok(content) => content,
-                Err(cause) => return Some(Err((start, self.timeline.decode_error(&object, cause)))),
+                Err(cause) => {
+                    return Some(Err((start, self.timeline.decode_error(&object, cause))));
+                }
             };
 
             // Keep only the revisions from `first_revision` to the end of the range.

@@ -1,21 +1,30 @@
-//! Merges the small objects of the log into *packs*, so that a week of log has hundreds of objects instead of 600,000.
+//! Merges the small objects of the log into *packs*, so that a week of log has hundreds of objects
+//! instead of 600,000.
 //!
-//! [`FAN_IN`] segments become a pack, and as many packs become a larger one. For a busy source, these cover a minute and an hour. The groups depend only on the log and not on a clock, so two archivers create the same packs. A pack is created conditionally and read back, and only then are its parts deleted.
+//! [`FAN_IN`] segments become a pack, and as many packs become a larger one. For a busy source,
+//! these cover a minute and an hour. The groups depend only on the log and not on a clock, so two
+//! archivers create the same packs. A pack is created conditionally and read back, and only then
+//! are its parts deleted.
 //!
-//! With object lock, each deleted part leaves a marker that listings must scan. So only the first merge of an
-//! archiver lists the whole log.
+//! With object lock, each deleted part leaves a marker that listings must scan. So only the first
+//! merge of an archiver lists the whole log.
 
 use bytes::Bytes;
 
 use super::catalog::TimelineCatalog;
-use super::layout::{ArchiveError, LogObject, MARKER, ArchiveTimeline, format_1_guard, marked_format, marker};
-use super::segment::{SegmentContent, ArchiveExtent, ArchiveSegmentHeader, ArchivePosition, ArchiveSegment, VERSION};
+use super::layout::{
+    ArchiveError, ArchiveTimeline, LogObject, MARKER, format_1_guard, marked_format, marker,
+};
+use super::segment::{
+    ArchiveExtent, ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, SegmentContent, VERSION,
+};
 
 /// The number of objects that are merged into one pack.
 pub const FAN_IN: usize = 60;
 /// The maximum total size of the objects in a pack. A merge holds three copies of them in memory.
 const MAX_PACK_BYTES: u64 = 16 << 20;
-/// Small segments in a pack are joined up to this size, which compresses better. The size is limited because corruption makes a whole segment unreadable.
+/// Small segments in a pack are joined up to this size, which compresses better. The size is
+/// limited because corruption makes a whole segment unreadable.
 const JOINED_BYTES: u64 = 256 << 10;
 /// The maximum number of groups that one call of [`merge`] packs.
 const MAX_GROUPS: usize = 256;
@@ -27,7 +36,8 @@ pub struct LogMergeOutcome {
     pub pack_count: usize,
     /// The error for a corrupt object, which was left in place.
     pub corruption: Option<ArchiveError>,
-    /// The error of a failed delete. Merging continues despite it, because readers use the pack and ignore its parts.
+    /// The error of a failed delete. Merging continues despite it, because readers use the pack and
+    /// ignore its parts.
     pub delete_error: Option<ArchiveError>,
     /// The position from which the next call must list. Earlier objects need no further work.
     pub next: ArchivePosition,
@@ -40,11 +50,16 @@ struct LogMerger<'a> {
     merged: LogMergeOutcome,
 }
 
-/// Merges each complete group of `fan_in` objects from the position `from` on. Does nothing unless the timeline's last segment has format 2.
+/// Merges each complete group of `fan_in` objects from the position `from` on. Does nothing unless
+/// the timeline's last segment has format 2.
 ///
 /// # Errors
 /// When the bucket fails. The next call continues the work.
-pub fn merge(timeline: &ArchiveTimeline, fan_in: usize, from: ArchivePosition) -> Result<LogMergeOutcome, ArchiveError> {
+pub fn merge(
+    timeline: &ArchiveTimeline,
+    fan_in: usize,
+    from: ArchivePosition,
+) -> Result<LogMergeOutcome, ArchiveError> {
     let merged = LogMergeOutcome { next: from, ..LogMergeOutcome::default() };
     let mut merger = LogMerger { timeline, guard: None, merged };
     merger.delete_covered(from)?;
@@ -58,7 +73,8 @@ pub fn merge(timeline: &ArchiveTimeline, fan_in: usize, from: ArchivePosition) -
     }
 
     merger.guard = merger.guard.max(format_1_guard(&objects));
-    // Leave the newest segments unmerged, because a second archiver may still need to compare them with its own.
+    // Leave the newest segments unmerged, because a second archiver may still need to compare them
+    // with its own.
     let objects = &objects[..objects.len().saturating_sub(fan_in.div_ceil(4))];
 
     let mut rest = objects;
@@ -76,8 +92,10 @@ pub fn merge(timeline: &ArchiveTimeline, fan_in: usize, from: ArchivePosition) -
 
         let group;
         (group, rest) = rest.split_at(1 + extra.count());
-        let is_finished = group.len() == fan_in || rest.iter().any(|later| later.level >= first.level);
-        // Even a single segment is worth packing: a pack has its extent in its name, so readers need not fetch a header.
+        let is_finished =
+            group.len() == fan_in || rest.iter().any(|later| later.level >= first.level);
+        // Even a single segment is worth packing: a pack has its extent in its name, so readers
+        // need not fetch a header.
         let is_useful = group.len() > 1
             || first.level == 0 && first.bytes <= MAX_PACK_BYTES && !merger.is_guard(first);
         if first.level < 2 && is_finished && is_useful {
@@ -91,9 +109,13 @@ pub fn merge(timeline: &ArchiveTimeline, fan_in: usize, from: ArchivePosition) -
         }
     }
 
-    if let Some(object) = pending.or(objects.last()).filter(|_| merger.merged.delete_error.is_none()) {
-        // The name of a pack begins with its end, so a listing must start from that position to include it.
-        merger.merged.next = if object.level == 0 { object.extent.start } else { object.extent.end };
+    if let Some(object) =
+        pending.or(objects.last()).filter(|_| merger.merged.delete_error.is_none())
+    {
+        // The name of a pack begins with its end, so a listing must start from that position to
+        // include it.
+        merger.merged.next =
+            if object.level == 0 { object.extent.start } else { object.extent.end };
     }
     Ok(merger.merged)
 }
@@ -103,7 +125,8 @@ impl LogMerger<'_> {
         object.level == 0 && Some(object.extent.start) == self.guard
     }
 
-    /// Deletes objects that a pack already contains. An interrupted merge or a delayed archiver leaves those behind.
+    /// Deletes objects that a pack already contains. An interrupted merge or a delayed archiver
+    /// leaves those behind.
     fn delete_covered(&mut self, from: ArchivePosition) -> Result<(), ArchiveError> {
         let listing = self.timeline.list(from)?;
         self.guard = format_1_guard(&listing);
@@ -112,14 +135,20 @@ impl LogMerger<'_> {
             rest.split_first().filter(|_| self.merged.delete_error.is_none())
         {
             let parts;
-            (parts, rest) = later.split_at(later.iter().take_while(|object| pack.covers(object)).count());
+            (parts, rest) =
+                later.split_at(later.iter().take_while(|object| pack.covers(object)).count());
             self.delete_redundant(parts, pack)?;
         }
         Ok(())
     }
 
-    /// Deletes `parts` if `pack`, which contains them, is intact. If the pack is corrupt and its parts are complete, deletes the pack instead, so that they are merged again.
-    fn delete_redundant(&mut self, parts: &[LogObject], pack: &LogObject) -> Result<(), ArchiveError> {
+    /// Deletes `parts` if `pack`, which contains them, is intact. If the pack is corrupt and its
+    /// parts are complete, deletes the pack instead, so that they are merged again.
+    fn delete_redundant(
+        &mut self,
+        parts: &[LogObject],
+        pack: &LogObject,
+    ) -> Result<(), ArchiveError> {
         let deleted = Vec::from_iter(parts.iter().filter(|part| !self.is_guard(part)).copied());
         if deleted.is_empty() {
             return Ok(());
@@ -156,25 +185,33 @@ impl LogMerger<'_> {
         Ok(bytes.is_ok() && self.verified_segments(pack, bytes)?.is_none())
     }
 
-    /// Returns the verified segments of an object. Returns `None` if it is corrupt, or is missing because another archiver has merged it.
+    /// Returns the verified segments of an object. Returns `None` if it is corrupt, or is missing
+    /// because another archiver has merged it.
     fn verified_segments(
         &mut self,
         object: &LogObject,
         bytes: Result<Bytes, ArchiveError>,
     ) -> Result<Option<Vec<ArchiveSegment>>, ArchiveError> {
-        let read = bytes.and_then(|bytes| self.timeline.split_segments(object, bytes)).and_then(|segments| {
-            let checked = segments.iter().try_for_each(ArchiveSegment::verify_checksum);
-            checked.map(|()| segments).map_err(|cause| self.timeline.decode_error(object, cause))
-        });
+        let read = bytes.and_then(|bytes| self.timeline.split_segments(object, bytes)).and_then(
+            |segments| {
+                let checked = segments.iter().try_for_each(ArchiveSegment::verify_checksum);
+                checked
+                    .map(|()| segments)
+                    .map_err(|cause| self.timeline.decode_error(object, cause))
+            },
+        );
         match read {
             Err(ArchiveError::Missing(_)) => {}
-            Err(corruption @ ArchiveError::Corrupt(..)) => self.merged.corruption = Some(corruption),
+            Err(corruption @ ArchiveError::Corrupt(..)) => {
+                self.merged.corruption = Some(corruption)
+            }
             read => return read.map(Some),
         }
         Ok(None)
     }
 
-    /// Packs a group of objects. A corrupt object is left out, so the objects before and after it get separate packs.
+    /// Packs a group of objects. A corrupt object is left out, so the objects before and after it
+    /// get separate packs.
     fn pack_group(&mut self, inputs: &[LogObject]) -> Result<(), ArchiveError> {
         let contents = self.timeline.fetch(inputs, u64::MAX);
         let mut parts = Vec::new();
@@ -185,7 +222,11 @@ impl LogMerger<'_> {
 
         for (object, bytes) in inputs.iter().zip(contents) {
             let read = self.verified_segments(object, bytes)?;
-            parts.extend(read.map(|segments| (LogObject { extent: extent_of(&segments), ..*object }, segments)));
+            parts.extend(
+                read.map(|segments| {
+                    (LogObject { extent: extent_of(&segments), ..*object }, segments)
+                }),
+            );
         }
 
         for parts in parts.chunk_by(|one, next| one.0.extent.is_continued_by(&next.0.extent)) {
@@ -200,7 +241,8 @@ impl LogMerger<'_> {
             let mut bytes = Vec::new();
             segments.into_iter().for_each(|segment| bytes.extend_from_slice(&segment.encode()));
 
-            let is_new = self.timeline.bucket.create(&self.timeline.object_name(&pack), bytes.into())?;
+            let is_new =
+                self.timeline.bucket.create(&self.timeline.object_name(&pack), bytes.into())?;
             self.delete_redundant(&Vec::from_iter(parts.iter().map(|part| part.0)), &pack)?;
             if is_new {
                 self.merged.pack_count += 1;
@@ -211,7 +253,11 @@ impl LogMerger<'_> {
 }
 
 fn extent_of(segments: &[ArchiveSegment]) -> ArchiveExtent {
-    segments.iter().map(|segment| segment.header.extent).reduce(ArchiveExtent::join).unwrap_or_default()
+    segments
+        .iter()
+        .map(|segment| segment.header.extent)
+        .reduce(ArchiveExtent::join)
+        .unwrap_or_default()
 }
 
 /// Returns the same consecutive segments, with adjacent small ones joined into larger ones.
@@ -227,10 +273,12 @@ fn join<'a>(segments: impl Iterator<Item = &'a ArchiveSegment>) -> Vec<ArchiveSe
             continue;
         };
 
-        // A segment stores one TTL for each lease id, so segments that disagree on a TTL stay apart.
+        // A segment stores one TTL for each lease id, so segments that disagree on a TTL stay
+        // apart.
         let fits = |(header, all): &&mut (ArchiveSegmentHeader, SegmentContent)| {
-            let agrees =
-                |(id, ttl_s): (&i64, &u64)| all.leases.get(id).is_none_or(|known_s| known_s == ttl_s);
+            let agrees = |(id, ttl_s): (&i64, &u64)| {
+                all.leases.get(id).is_none_or(|known_s| known_s == ttl_s)
+            };
             header.content_bytes + next.content_bytes <= JOINED_BYTES
                 && header.is_format_1() == next.is_format_1()
                 && content.leases.iter().all(agrees)

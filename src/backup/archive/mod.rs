@@ -1,4 +1,5 @@
-//! The logic of an archive, which holds base backups of a cluster and a log of every change since, in a directory or a bucket.
+//! The logic of an archive, which holds base backups of a cluster and a log of every change since,
+//! in a directory or a bucket.
 //!
 //! ```text
 //!   revisions   0 ──── 100 ───────────── 250 ─── 260 ──── 900 ─────── 990
@@ -7,21 +8,36 @@
 //!   spans                 102 ────────────────── 260         905 ──── 990
 //! ```
 //!
-//! A *timeline* is the history of one *source* cluster. Its log is a chain of *segments*, which are later merged into *packs*. Each segment begins where its predecessor ends, and is created only if its name is free. So any number of archivers agree on one log without a lease.
+//! A *timeline* is the history of one *source* cluster. Its log is a chain of *segments*, which are
+//! later merged into *packs*. Each segment begins where its predecessor ends, and is created only
+//! if its name is free. So any number of archivers agree on one log without a lease.
 //!
-//! A *hole* is a range of revisions that the source compacted before they were archived. It is stored as a segment too, so that it can be distinguished from a lost object. A *probe* is a linearizable read of the source's revision. A *span* is a range of revisions that can be restored.
+//! A *hole* is a range of revisions that the source compacted before they were archived. It is
+//! stored as a segment too, so that it can be distinguished from a lost object. A *probe* is a
+//! linearizable read of the source's revision. A *span* is a range of revisions that can be
+//! restored.
 //!
-//! A source that evidently has another history gets a new timeline. If the archiver merely cannot prove that the history is the same, it records a *reconnect point* (‖, a "seam" in the manual), which begins a new *epoch*. Each base backup belongs to one epoch. The revisions between a reconnect point and the next base backup are restored from that backup's own history, or else by a replay that is compared with that backup.
+//! A source that evidently has another history gets a new timeline. If the archiver merely cannot
+//! prove that the history is the same, it records a *reconnect point* (‖, a "seam" in the manual),
+//! which begins a new *epoch*. Each base backup belongs to one epoch. The revisions between a
+//! reconnect point and the next base backup are restored from that backup's own history, or else by
+//! a replay that is compared with that backup.
 //!
 //! These rules ensure that an archive reports as restorable only what it can restore:
 //!
 //! - Restores, `mokv archive status` and the archiver's lag use the same listing (`catalog`).
-//! - Times are resolved by probes, because the arrival of a change only shows that it happened earlier (`times`).
-//! - A rebuilt etcd keeps its cluster id, so each new watch of etcd begins an epoch with its own base backup (`segment_builder`).
-//! - An object expires only if two clocks agree (`clock`), and only the operator deletes a timeline's last state (`prune`).
-//! - If a timeline began below the last revision of an earlier one, users must choose a timeline explicitly, for one retention (`reader`).
-//! - Responses that come from another server, such as a proxy, are not taken for the bucket's (`cli/archive/responses.rs`).
-//! - No object of the log is ever modified. The last segment carries the retention and the uptime clock, so archivers agree on these as they do on the log, and pruning needs no writes.
+//! - Times are resolved by probes, because the arrival of a change only shows that it happened
+//!   earlier (`times`).
+//! - A rebuilt etcd keeps its cluster id, so each new watch of etcd begins an epoch with its own
+//!   base backup (`segment_builder`).
+//! - An object expires only if two clocks agree (`clock`), and only the operator deletes a
+//!   timeline's last state (`prune`).
+//! - If a timeline began below the last revision of an earlier one, users must choose a timeline
+//!   explicitly, for one retention (`reader`).
+//! - Responses that come from another server, such as a proxy, are not taken for the bucket's
+//!   (`cli/archive/responses.rs`).
+//! - No object of the log is ever modified. The last segment carries the retention and the uptime
+//!   clock, so archivers agree on these as they do on the log, and pruning needs no writes.
 //!
 //! | to | read |
 //! |---|---|
@@ -30,44 +46,53 @@
 //! | read | `reader`, `restore_point`, `catalog`, `locate`, `times`, `reconnect`, `log` |
 //! | delete | `merge`, `prune` |
 //!
-//! `cli::archive` has the clocks, the client and the buckets. `sim/src/scenarios/archive` injects faults.
+//! `cli::archive` has the clocks, the client and the buckets. `sim/src/scenarios/archive` injects
+//! faults.
 
 mod appender;
 mod archiver;
 mod catalog;
 mod clock;
 mod events;
-mod segment_builder;
 mod job;
 mod layout;
 mod locate;
 mod log;
 mod merge;
-mod restore_point;
 mod prune;
 mod reader;
 mod reconnect;
+mod restore_point;
 mod segment;
+mod segment_builder;
 mod start;
 #[cfg(test)]
 mod tests;
 mod times;
 
 pub use appender::SegmentSpool;
-pub use archiver::{ArchiverAction, TimelineArchiver, ArchiverNotice, ArchiverStatus};
-pub use catalog::{TimelineCatalog, RestorableSpan};
+pub use archiver::{ArchiverAction, ArchiverNotice, ArchiverStatus, TimelineArchiver};
+pub use catalog::{RestorableSpan, TimelineCatalog};
 pub use clock::{ClockReading, RemoteClock};
 pub use events::EncodedEvents;
-pub use segment_builder::SourceStatus;
-pub use job::{BucketJobResult, BucketJob};
-pub use layout::{BaseBackup, ArchiveBucket, ArchiveError, MARKER, ArchiveTimeline, marked_format, marker};
+pub use job::{BucketJob, BucketJobResult};
+pub use layout::{
+    ArchiveBucket, ArchiveError, ArchiveTimeline, BaseBackup, MARKER, marked_format, marker,
+};
 pub use log::{ArchiveLogReader, SegmentSlice};
 pub use merge::{FAN_IN, LogMergeOutcome, merge};
-pub use restore_point::{ReplayPath, RestoreWarning, TimedRevision, RestorePoint, ResolvedPoint, UnrestorableReason, UnrestorablePoint};
-pub use prune::{ExpiredTimeline, PruneOptions, PruneOutcome, PruneInitiator, prune};
-pub use reader::{ArchiveReaderHost, ArchiveReader, ArchiveVerifyReport};
-pub use segment::{ArchivedRevision, SegmentContent, SegmentDecodeError, ArchiveSegmentHeader, ArchivePosition, RevisionProbe, ArchiveSegment, VERSION};
-pub use start::{ArchiverEndReason, ArchiverCarryOver, ArchiverStart};
+pub use prune::{ExpiredTimeline, PruneInitiator, PruneOptions, PruneOutcome, prune};
+pub use reader::{ArchiveReader, ArchiveReaderHost, ArchiveVerifyReport};
+pub use restore_point::{
+    ReplayPath, ResolvedPoint, RestorePoint, RestoreWarning, TimedRevision, UnrestorablePoint,
+    UnrestorableReason,
+};
+pub use segment::{
+    ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, ArchivedRevision, RevisionProbe,
+    SegmentContent, SegmentDecodeError, VERSION,
+};
+pub use segment_builder::SourceStatus;
+pub use start::{ArchiverCarryOver, ArchiverEndReason, ArchiverStart};
 pub use times::TOLERANCE_MS;
 
 pub use crate::proto::mvccpb::KeyValue;

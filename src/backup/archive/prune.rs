@@ -1,24 +1,37 @@
-//! Deletes the objects that no restore within the retention needs. Pruning writes no object, and contacts no cluster.
+//! Deletes the objects that no restore within the retention needs. Pruning writes no object, and
+//! contacts no cluster.
 //!
-//! It keeps the newest base backup that is older than the retention, and everything after it. It verifies that backup before it deletes earlier objects. Age is measured by the running time of archivers too, so a wrong date deletes nothing early.
+//! It keeps the newest base backup that is older than the retention, and everything after it. It
+//! verifies that backup before it deletes earlier objects. Age is measured by the running time of
+//! archivers too, so a wrong date deletes nothing early.
 //!
-//! The *last state* of a timeline is its newest base backup and the log after it. It is kept, however old it is, until the operator prunes that timeline by number. A later timeline does not prove that the cluster was replaced: it may belong to a cluster that restarted empty, to a restore drill or to an unrelated cluster, and the ended timeline may then be the only backup. So pruning only reports such a timeline, as an [`ExpiredTimeline`].
+//! The *last state* of a timeline is its newest base backup and the log after it. It is kept,
+//! however old it is, until the operator prunes that timeline by number. A later timeline does not
+//! prove that the cluster was replaced: it may belong to a cluster that restarted empty, to a
+//! restore drill or to an unrelated cluster, and the ended timeline may then be the only backup. So
+//! pruning only reports such a timeline, as an [`ExpiredTimeline`].
 //!
-//! The operator can delete a drill's timeline early by passing its number and a short retention. With a wrong number, that would erase the history of production. So such a command deletes either a whole timeline that has ended, or nothing.
+//! The operator can delete a drill's timeline early by passing its number and a short retention.
+//! With a wrong number, that would erase the history of production. So such a command deletes
+//! either a whole timeline that has ended, or nothing.
 //!
-//! On a volume that has been full for a whole retention, an archiver may have to delete the log to fit a new base backup. Until that is stored, only the old base backups can be restored.
+//! On a volume that has been full for a whole retention, an archiver may have to delete the log to
+//! fit a new base backup. Until that is stored, only the old base backups can be restored.
 
 use std::io::{self, Read, Seek};
 use std::sync::Arc;
 
 use super::catalog::{self, TimelineCatalog};
 use super::clock::is_before;
-use super::segment_builder::PROBE_INTERVAL_MS;
-use super::layout::{BaseBackup, ArchiveBucket, ArchiveError, LogObject, ArchiveTimeline, format_1_guard, gzipped};
+use super::layout::{
+    ArchiveBucket, ArchiveError, ArchiveTimeline, BaseBackup, LogObject, format_1_guard, gzipped,
+};
 use super::restore_point::RestorePoint;
-use super::segment::{ArchiveSegmentHeader, ArchivePosition};
+use super::segment::{ArchivePosition, ArchiveSegmentHeader};
+use super::segment_builder::PROBE_INTERVAL_MS;
 
-/// The time without a new segment after which a timeline has certainly ended. A running archiver stores a probe in half of this time, even if its source is idle.
+/// The time without a new segment after which a timeline has certainly ended. A running archiver
+/// stores a probe in half of this time, even if its source is idle.
 const ENDED_AFTER_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
 /// Base backups and log objects of one timeline, which are to be deleted.
@@ -34,7 +47,9 @@ pub enum PruneInitiator {
         /// The current reading of the archiver's uptime clock.
         uptime_ms: u64,
     },
-    /// The command `mokv archive prune`, for the given timeline or for all. Periods in which no archiver ran count toward the retention too, up to the last time in the archive. Only a timeline that is given here can be deleted whole.
+    /// The command `mokv archive prune`, for the given timeline or for all. Periods in which no
+    /// archiver ran count toward the retention too, up to the last time in the archive. Only a
+    /// timeline that is given here can be deleted whole.
     Operator(Option<u32>),
 }
 
@@ -50,13 +65,23 @@ pub struct PruneOptions {
 }
 
 impl PruneOptions {
-    /// Returns the retention to apply to a timeline. An archiver's `--retention` applies only to its own timeline. Until that timeline is known, the flag can only lengthen a stored retention.
+    /// Returns the retention to apply to a timeline. An archiver's `--retention` applies only to
+    /// its own timeline. Until that timeline is known, the flag can only lengthen a stored
+    /// retention.
     fn retention_of(&self, catalog: &TimelineCatalog) -> Option<u64> {
         let stored = stored_retention_ms(catalog);
         match self.initiator {
-            PruneInitiator::Archiver { own_timeline: None, .. } => stored.and(stored.max(self.retention_ms)),
-            PruneInitiator::Archiver { own_timeline: Some(own), .. } if own != catalog.timeline.number => stored,
-            PruneInitiator::Archiver { .. } | PruneInitiator::Operator(_) => self.retention_ms.or(stored),
+            PruneInitiator::Archiver { own_timeline: None, .. } => {
+                stored.and(stored.max(self.retention_ms))
+            }
+            PruneInitiator::Archiver { own_timeline: Some(own), .. }
+                if own != catalog.timeline.number =>
+            {
+                stored
+            }
+            PruneInitiator::Archiver { .. } | PruneInitiator::Operator(_) => {
+                self.retention_ms.or(stored)
+            }
         }
     }
 }
@@ -76,13 +101,16 @@ pub struct PruneOutcome {
     pub oldest_kept: Option<BaseBackup>,
     /// The error for a corrupt base backup, because of which earlier objects were kept.
     pub corruption: Option<ArchiveError>,
-    /// Set if the whole timeline has ended and expired. Only the operator can delete what is left of it.
+    /// Set if the whole timeline has ended and expired. Only the operator can delete what is left
+    /// of it.
     pub expired_timeline: Option<ExpiredTimeline>,
-    /// Set to the stored retention if the operator passed this timeline with a shorter one, but the timeline cannot be deleted whole. Nothing is deleted then.
+    /// Set to the stored retention if the operator passed this timeline with a shorter one, but the
+    /// timeline cannot be deleted whole. Nothing is deleted then.
     pub blocking_retention_ms: Option<u64>,
 }
 
-/// A timeline that ended longer ago than its stored retention. It is kept until the operator prunes it by number, which deletes it whole.
+/// A timeline that ended longer ago than its stored retention. It is kept until the operator prunes
+/// it by number, which deletes it whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiredTimeline {
     /// The number of the timeline.
@@ -98,7 +126,8 @@ pub struct ExpiredTimeline {
 }
 
 impl ExpiredTimeline {
-    /// Returns a description of the timeline if it has ended and expired. `whole` is its complete listing, and `all` has at least the latest part of each other timeline.
+    /// Returns a description of the timeline if it has ended and expired. `whole` is its complete
+    /// listing, and `all` has at least the latest part of each other timeline.
     #[must_use]
     pub fn of(whole: &TimelineCatalog, all: &[TimelineCatalog]) -> Option<ExpiredTimeline> {
         let retention_ms = stored_retention_ms(whole)?;
@@ -118,12 +147,18 @@ impl ExpiredTimeline {
 struct ExpiryCutoff {
     wall_ms: u64,
     uptime_ms: u64,
-    /// The wall-clock cutoff of a manual pruning, which applies regardless of the uptime clock, but only to objects whose times are in order. It is 0 for an archiver.
+    /// The wall-clock cutoff of a manual pruning, which applies regardless of the uptime clock, but
+    /// only to objects whose times are in order. It is 0 for an archiver.
     operator_ms: u64,
 }
 
 impl ExpiryCutoff {
-    fn new(initiator: PruneInitiator, all: &[TimelineCatalog], now_ms: u64, retention_ms: u64) -> ExpiryCutoff {
+    fn new(
+        initiator: PruneInitiator,
+        all: &[TimelineCatalog],
+        now_ms: u64,
+        retention_ms: u64,
+    ) -> ExpiryCutoff {
         let (uptime_ms, operator_ms) = match initiator {
             PruneInitiator::Archiver { uptime_ms, .. } => (uptime_ms, 0),
             PruneInitiator::Operator(_) => {
@@ -140,7 +175,9 @@ impl ExpiryCutoff {
         }
     }
 
-    /// Returns true if an object with these clock readings has expired. `latest_ms` is the greatest wall-clock time of all objects up to this one; a lower `time_ms` shows that the clock was wrong.
+    /// Returns true if an object with these clock readings has expired. `latest_ms` is the greatest
+    /// wall-clock time of all objects up to this one; a lower `time_ms` shows that the clock was
+    /// wrong.
     fn has_expired(self, time_ms: u64, uptime_ms: u64, latest_ms: u64) -> bool {
         let is_in_order = time_ms >= latest_ms;
         let is_expired_by_uptime = match uptime_ms {
@@ -148,19 +185,30 @@ impl ExpiryCutoff {
             0 => is_in_order && time_ms <= self.uptime_ms,
             _ => is_before([time_ms, uptime_ms], [self.wall_ms, self.uptime_ms]),
         };
-        time_ms <= self.wall_ms && (is_expired_by_uptime || is_in_order && time_ms <= self.operator_ms)
+        time_ms <= self.wall_ms
+            && (is_expired_by_uptime || is_in_order && time_ms <= self.operator_ms)
     }
 }
 
-/// Deletes, in each timeline, all that precedes the newest expired base backup, after verifying that backup.
+/// Deletes, in each timeline, all that precedes the newest expired base backup, after verifying
+/// that backup.
 ///
-/// If the operator passes a timeline's number, deletes that timeline whole, provided that all of it has expired and another timeline has a later state.
+/// If the operator passes a timeline's number, deletes that timeline whole, provided that all of it
+/// has expired and another timeline has a later state.
 ///
 /// # Errors
 /// When the bucket fails. The next pruning continues the work.
-pub fn prune(bucket: &Arc<dyn ArchiveBucket>, options: PruneOptions) -> Result<Vec<PruneOutcome>, ArchiveError> {
-    // Skip no timeline, not even one without a base backup: an interrupted deletion can leave just its log.
-    let all = TimelineCatalog::read_all(&ArchiveTimeline::all(bucket)?, Some(RestorePoint::LATEST), |_| false)?;
+pub fn prune(
+    bucket: &Arc<dyn ArchiveBucket>,
+    options: PruneOptions,
+) -> Result<Vec<PruneOutcome>, ArchiveError> {
+    // Skip no timeline, not even one without a base backup: an interrupted deletion can leave just
+    // its log.
+    let all = TimelineCatalog::read_all(
+        &ArchiveTimeline::all(bucket)?,
+        Some(RestorePoint::LATEST),
+        |_| false,
+    )?;
     let named = match options.initiator {
         PruneInitiator::Operator(named) => named,
         PruneInitiator::Archiver { .. } => None,
@@ -174,11 +222,13 @@ pub fn prune(bucket: &Arc<dyn ArchiveBucket>, options: PruneOptions) -> Result<V
         }
 
         let retention_ms = options.retention_of(catalog);
-        let mut pruned = PruneOutcome { timeline: timeline.number, retention_ms, ..PruneOutcome::default() };
+        let mut pruned =
+            PruneOutcome { timeline: timeline.number, retention_ms, ..PruneOutcome::default() };
         if let Some(retention_ms) = retention_ms {
             let cutoff = ExpiryCutoff::new(options.initiator, &all, bucket.now_ms(), retention_ms);
             let (bases, objects) = if named.is_some()
-                && let Some(whole_timeline) = whole_timeline_if_expired(timeline, &all, retention_ms, &mut pruned)?
+                && let Some(whole_timeline) =
+                    whole_timeline_if_expired(timeline, &all, retention_ms, &mut pruned)?
             {
                 whole_timeline
             } else if named == Some(timeline.number)
@@ -199,9 +249,11 @@ pub fn prune(bucket: &Arc<dyn ArchiveBucket>, options: PruneOptions) -> Result<V
             }
         }
 
-        // Listing a whole timeline is slow, so first check the cheap condition for expiry: another timeline has a later state.
+        // Listing a whole timeline is slow, so first check the cheap condition for expiry: another
+        // timeline has a later state.
         if named.is_none() && replacement_of(catalog, &all).is_some() {
-            pruned.expired_timeline = ExpiredTimeline::of(&TimelineCatalog::read(timeline, None)?, &all);
+            pruned.expired_timeline =
+                ExpiredTimeline::of(&TimelineCatalog::read(timeline, None)?, &all);
         }
         results.push(pruned);
     }
@@ -221,8 +273,12 @@ fn last_ms(catalog: &TimelineCatalog) -> u64 {
     tip_ms.max(base_ms).unwrap_or(0)
 }
 
-/// Returns the restorable timeline that was written last, if it has a later state than all of `ended`.
-fn replacement_of<'a>(ended: &TimelineCatalog, all: &'a [TimelineCatalog]) -> Option<&'a TimelineCatalog> {
+/// Returns the restorable timeline that was written last, if it has a later state than all of
+/// `ended`.
+fn replacement_of<'a>(
+    ended: &TimelineCatalog,
+    all: &'a [TimelineCatalog],
+) -> Option<&'a TimelineCatalog> {
     let restorable = all.iter().filter(|catalog| !catalog.spans.is_empty());
     let latest = restorable
         .max_by_key(|catalog| catalog.tip.map(|tip| (tip.uptime_ms, tip.extent.to_ms)))?;
@@ -232,8 +288,13 @@ fn replacement_of<'a>(ended: &TimelineCatalog, all: &'a [TimelineCatalog]) -> Op
     (is_other && is_later).then_some(latest)
 }
 
-/// Returns true if the operator may delete a timeline: all of it has expired, and another has a later state.
-pub(super) fn is_expired_timeline(whole: &TimelineCatalog, all: &[TimelineCatalog], retention_ms: u64) -> bool {
+/// Returns true if the operator may delete a timeline: all of it has expired, and another has a
+/// later state.
+pub(super) fn is_expired_timeline(
+    whole: &TimelineCatalog,
+    all: &[TimelineCatalog],
+    retention_ms: u64,
+) -> bool {
     let TimelineCatalog { timeline, bases, tip, .. } = whole;
     let initiator = PruneInitiator::Operator(Some(timeline.number));
     let cutoff = ExpiryCutoff::new(initiator, all, timeline.bucket.now_ms(), retention_ms);
@@ -246,7 +307,9 @@ pub(super) fn is_expired_timeline(whole: &TimelineCatalog, all: &[TimelineCatalo
         && replacement_of(whole, all).is_some()
 }
 
-/// Returns all objects of a timeline if the operator may delete it whole. That also requires that the newest base backup of the timeline with the later state is intact, or the deletion could remove the only backup that can be restored.
+/// Returns all objects of a timeline if the operator may delete it whole. That also requires that
+/// the newest base backup of the timeline with the later state is intact, or the deletion could
+/// remove the only backup that can be restored.
 fn whole_timeline_if_expired(
     timeline: &ArchiveTimeline,
     all: &[TimelineCatalog],
@@ -257,25 +320,33 @@ fn whole_timeline_if_expired(
     let Some(replacement) = replacement_of(&whole, all) else { return Ok(None) };
     let newest = replacement.bases.last().expect("an heir is restorable");
 
-    // An idle production cluster stores a probe only every 30 s, so it can look ended next to a drill that began later. If the timelines overlap, require a longer time without writes.
+    // An idle production cluster stores a probe only every 30 s, so it can look ended next to a
+    // drill that began later. If the timelines overlap, require a longer time without writes.
     let min_silence_ms = match stored_retention_ms(&whole) {
         Some(stored_ms) if whole.overlaps(replacement) => stored_ms.min(ENDED_AFTER_MS),
         _ => 0,
     };
     let silence_ms = retention_ms.max(min_silence_ms);
-    if !is_expired_timeline(&whole, all, silence_ms) || !is_intact(&replacement.timeline, newest, pruned)? {
+    if !is_expired_timeline(&whole, all, silence_ms)
+        || !is_intact(&replacement.timeline, newest, pruned)?
+    {
         return Ok(None);
     }
 
     // An archiver may have continued the timeline meanwhile.
     let objects = timeline.list(ArchivePosition::default())?;
-    let is_unchanged = TimelineCatalog::read(timeline, Some(RestorePoint::LATEST))?.tip == whole.tip;
+    let is_unchanged =
+        TimelineCatalog::read(timeline, Some(RestorePoint::LATEST))?.tip == whole.tip;
 
     Ok(is_unchanged.then_some((whole.bases, objects)))
 }
 
 /// Returns the objects that precede the newest base backup that has expired and is intact.
-fn expired_objects(timeline: &ArchiveTimeline, cutoff: ExpiryCutoff, pruned: &mut PruneOutcome) -> Result<TimelineObjects, ArchiveError> {
+fn expired_objects(
+    timeline: &ArchiveTimeline,
+    cutoff: ExpiryCutoff,
+    pruned: &mut PruneOutcome,
+) -> Result<TimelineObjects, ArchiveError> {
     let mut bases = timeline.bases()?;
     let mut latest_ms = 0;
     let expired_flags = Vec::from_iter(bases.iter().map(|base| {
@@ -297,7 +368,11 @@ fn expired_objects(timeline: &ArchiveTimeline, cutoff: ExpiryCutoff, pruned: &mu
     Ok(Default::default())
 }
 
-fn is_intact(timeline: &ArchiveTimeline, base: &BaseBackup, pruned: &mut PruneOutcome) -> Result<bool, ArchiveError> {
+fn is_intact(
+    timeline: &ArchiveTimeline,
+    base: &BaseBackup,
+    pruned: &mut PruneOutcome,
+) -> Result<bool, ArchiveError> {
     match timeline.read_base(base, io::sink(), |_| {}) {
         Err(ArchiveError::Missing(_)) => {}
         Err(corruption @ ArchiveError::Corrupt(..)) => pruned.corruption = Some(corruption),
@@ -308,10 +383,19 @@ fn is_intact(timeline: &ArchiveTimeline, base: &BaseBackup, pruned: &mut PruneOu
 
 /// Returns the log objects that neither `base` nor a later base backup needs.
 ///
-/// Returns `None` if an earlier epoch continues past `base`, so that its objects are still needed. That happens if the last segments were lost, and two archivers then wrote different epochs for a while.
-fn unneeded_log(timeline: &ArchiveTimeline, base: &BaseBackup) -> Result<Option<Vec<LogObject>>, ArchiveError> {
+/// Returns `None` if an earlier epoch continues past `base`, so that its objects are still needed.
+/// That happens if the last segments were lost, and two archivers then wrote different epochs for a
+/// while.
+fn unneeded_log(
+    timeline: &ArchiveTimeline,
+    base: &BaseBackup,
+) -> Result<Option<Vec<LogObject>>, ArchiveError> {
     let catalog = TimelineCatalog::read(timeline, None)?;
-    let mut ends = catalog.bases.iter().filter(|other| other.epoch < base.epoch).map(|other| catalog.last_reachable(other));
+    let mut ends = catalog
+        .bases
+        .iter()
+        .filter(|other| other.epoch < base.epoch)
+        .map(|other| catalog.last_reachable(other));
     if ends.any(|end| end.revision > base.revision && end.time_ms > base.time_ms) {
         return Ok(None);
     }
@@ -321,19 +405,25 @@ fn unneeded_log(timeline: &ArchiveTimeline, base: &BaseBackup) -> Result<Option<
     let revision = later.min().unwrap_or(0).min(base.revision);
 
     // An idle source keeps adding probes at the backup's revision, so compare the times as well.
-    let is_needed =
-        |LogObject { extent, .. }: &&LogObject| (extent.last_revision(), extent.to_ms) >= (revision, base.time_ms);
+    let is_needed = |LogObject { extent, .. }: &&LogObject| {
+        (extent.last_revision(), extent.to_ms) >= (revision, base.time_ms)
+    };
     let first = objects.iter().find(is_needed).or(objects.last()).map(|object| object.extent.start);
 
-    // If a new epoch begins right after the backup, only the last object of the backup's epoch connects it to the log. Keep that object.
-    let last_of_epoch = objects.iter().rfind(|object| object.extent.epoch == base.epoch).map(|object| object.extent.start);
+    // If a new epoch begins right after the backup, only the last object of the backup's epoch
+    // connects it to the log. Keep that object.
+    let last_of_epoch = objects
+        .iter()
+        .rfind(|object| object.extent.epoch == base.epoch)
+        .map(|object| object.extent.start);
     let first = first.min(last_of_epoch.or(first));
 
     drop(objects);
     Ok(Some(listed_before(timeline, first.unwrap_or_default())?))
 }
 
-/// Lists the log objects that end at or before `first`, except for the segment that keeps archivers of format 1 out.
+/// Lists the log objects that end at or before `first`, except for the segment that keeps archivers
+/// of format 1 out.
 fn listed_before(timeline: &ArchiveTimeline, first: ArchivePosition) -> io::Result<Vec<LogObject>> {
     let mut listing = timeline.list(ArchivePosition::default())?;
     let guard = format_1_guard(&listing);
@@ -343,9 +433,12 @@ fn listed_before(timeline: &ArchiveTimeline, first: ArchivePosition) -> io::Resu
     Ok(listing)
 }
 
-/// Replaces a timeline's objects by `backup`, because the volume is full and all of them have expired. Fails unless `tip` and `newest` are still the last segment and the newest base backup.
+/// Replaces a timeline's objects by `backup`, because the volume is full and all of them have
+/// expired. Fails unless `tip` and `newest` are still the last segment and the newest base backup.
 ///
-/// If the new backup does not fit, the log is deleted first, and only the old base backups can be restored until the upload ends. This is the only case in which an archiver gives up its latest restorable state, and it does so only while it holds a later backup of the source.
+/// If the new backup does not fit, the log is deleted first, and only the old base backups can be
+/// restored until the upload ends. This is the only case in which an archiver gives up its latest
+/// restorable state, and it does so only while it holds a later backup of the source.
 pub(super) fn replace_expired(
     timeline: &ArchiveTimeline,
     (tip, newest): (ArchiveSegmentHeader, Option<BaseBackup>),
@@ -363,7 +456,10 @@ pub(super) fn replace_expired(
     let bytes = io::copy(&mut gzipped(&mut backup), &mut io::sink())?;
     let mut upload = || backup.rewind().and_then(|()| timeline.write_base(base, &mut backup));
     match upload().map_err(ArchiveError::from) {
-        Err(error) if error.is_full() && objects.iter().map(|object| object.bytes).sum::<u64>() >= bytes => {
+        Err(error)
+            if error.is_full()
+                && objects.iter().map(|object| object.bytes).sum::<u64>() >= bytes =>
+        {
             timeline.delete(&[], &objects).and_then(|()| upload())?
         }
         uploaded => uploaded?,

@@ -1,4 +1,5 @@
-//! Reads an archive: chooses the timeline for a restore point, assembles the state at that point from a base backup and the log, and verifies objects.
+//! Reads an archive: chooses the timeline for a restore point, assembles the state at that point
+//! from a base backup and the log, and verifies objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -6,14 +7,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::catalog::{TimelineCatalog, MAX_LISTINGS};
-use super::layout::{BaseBackup, ArchiveError, ArchiveTimeline};
+use super::catalog::{MAX_LISTINGS, TimelineCatalog};
+use super::layout::{ArchiveError, ArchiveTimeline, BaseBackup};
 use super::log::SegmentSlice;
-use super::restore_point::{RestorePoint, ResolvedPoint, UnrestorableReason, UnrestorablePoint};
 use super::prune::is_expired_timeline;
+use super::restore_point::{ResolvedPoint, RestorePoint, UnrestorablePoint, UnrestorableReason};
 use super::segment::ArchiveSegment;
 use super::times::TOLERANCE_MS;
-use crate::backup::{self, VerifiedBackup, EventSource, ProgressFn};
+use crate::backup::{self, EventSource, ProgressFn, VerifiedBackup};
 use crate::proto::mvccpb::KeyValue;
 
 /// The resources that reading an archive needs from the local machine.
@@ -53,8 +54,13 @@ impl ArchiveReader {
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
-    pub fn open(timelines: &[ArchiveTimeline], since: Option<RestorePoint>) -> Result<ArchiveReader, ArchiveError> {
-        let has_latest = |newer: &TimelineCatalog| since == Some(RestorePoint::LATEST) && !newer.bases.is_empty();
+    pub fn open(
+        timelines: &[ArchiveTimeline],
+        since: Option<RestorePoint>,
+    ) -> Result<ArchiveReader, ArchiveError> {
+        let has_latest = |newer: &TimelineCatalog| {
+            since == Some(RestorePoint::LATEST) && !newer.bases.is_empty()
+        };
 
         Ok(ArchiveReader { catalogs: TimelineCatalog::read_all(timelines, since, has_latest)? })
     }
@@ -65,35 +71,47 @@ impl ArchiveReader {
         self.catalogs.iter().find(|catalog| catalog.timeline.number == timeline)
     }
 
-    /// Returns the timeline to read by default: the newest one that has a base backup or a change. If `at` is a time, only timelines that had begun by then count. Skips a timeline if an overlapping one was written for a whole retention after it ended.
+    /// Returns the timeline to read by default: the newest one that has a base backup or a change.
+    /// If `at` is a time, only timelines that had begun by then count. Skips a timeline if an
+    /// overlapping one was written for a whole retention after it ended.
     #[must_use]
     pub fn choose(&self, at: Option<RestorePoint>) -> Option<&TimelineCatalog> {
-        let time_ms = if let Some(RestorePoint::Time(requested_ms)) = at { requested_ms } else { u64::MAX };
-        let mut all =
-            self.catalogs.iter().filter(|catalog| !catalog.bases.is_empty() || catalog.unreachable_end().is_some());
+        let time_ms =
+            if let Some(RestorePoint::Time(requested_ms)) = at { requested_ms } else { u64::MAX };
+        let mut all = self
+            .catalogs
+            .iter()
+            .filter(|catalog| !catalog.bases.is_empty() || catalog.unreachable_end().is_some());
         let begun = all.clone().filter(|catalog| catalog.begin_ms <= time_ms);
-        let newest = begun.clone().rfind(|catalog| !begun.clone().any(|other| other.outlasts(catalog)));
+        let newest =
+            begun.clone().rfind(|catalog| !begun.clone().any(|other| other.outlasts(catalog)));
         newest.or(all.next()).or(self.catalogs.last())
     }
 
-    /// Returns the oldest timeline that was still being written after `chosen` began, unless it ended a whole retention before the last write to `chosen`.
+    /// Returns the oldest timeline that was still being written after `chosen` began, unless it
+    /// ended a whole retention before the last write to `chosen`.
     #[must_use]
     pub fn overlapping(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
         self.catalogs.iter().find(|other| other.overlaps(chosen) && !chosen.outlasts(other))
     }
 
-    /// Returns a timeline that overlaps `chosen`, but ended a whole retention before the last write to `chosen`.
+    /// Returns a timeline that overlaps `chosen`, but ended a whole retention before the last write
+    /// to `chosen`.
     #[must_use]
     pub fn outlasted(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
         self.catalogs.iter().rfind(|other| chosen.outlasts(other))
     }
 
-    /// Returns the earlier timeline that most likely has the user's data, if the source of `chosen` was rolled back.
+    /// Returns the earlier timeline that most likely has the user's data, if the source of `chosen`
+    /// was rolled back.
     ///
-    /// After the loss of all its disks, a cluster starts again at revision 1, so `chosen` has none of the earlier data. That can happen twice, so a timeline that was itself rolled back is the last choice.
+    /// After the loss of all its disks, a cluster starts again at revision 1, so `chosen` has none
+    /// of the earlier data. That can happen twice, so a timeline that was itself rolled back is the
+    /// last choice.
     #[must_use]
     pub fn pre_rollback_timeline(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
-        let candidates = self.catalogs.iter().filter(|earlier| self.is_rolled_back_from(chosen, earlier));
+        let candidates =
+            self.catalogs.iter().filter(|earlier| self.is_rolled_back_from(chosen, earlier));
         candidates.max_by_key(|candidate| {
             let is_trusted =
                 !self.catalogs.iter().any(|earlier| self.is_rolled_back_from(candidate, earlier));
@@ -101,9 +119,12 @@ impl ArchiveReader {
         })
     }
 
-    /// Returns true if `later` began below the last revision of `earlier`, and `earlier` has not expired yet.
+    /// Returns true if `later` began below the last revision of `earlier`, and `earlier` has not
+    /// expired yet.
     ///
-    /// The check uses the first revision of `later`, because a few lock operations can take an empty cluster past a low revision. A restore with a bump begins above all earlier timelines, so it never counts as a rollback.
+    /// The check uses the first revision of `later`, because a few lock operations can take an
+    /// empty cluster past a low revision. A restore with a bump begins above all earlier timelines,
+    /// so it never counts as a rollback.
     fn is_rolled_back_from(&self, later: &TimelineCatalog, earlier: &TimelineCatalog) -> bool {
         let Some((first, end)) = later.first_revision().zip(earlier.end()) else { return false };
         if later.timeline.number <= earlier.timeline.number || first >= end.revision {
@@ -117,14 +138,17 @@ impl ArchiveReader {
             return true;
         }
 
-        // After a long outage, `earlier` may have expired before the empty cluster even starts. So keep reporting the rollback while `later` has a lower revision and is younger than the retention.
+        // After a long outage, `earlier` may have expired before the empty cluster even starts. So
+        // keep reporting the rollback while `later` has a lower revision and is younger than the
+        // retention.
         later.spans.last().is_none_or(|span| {
             let age_ms = span.complete_until_ms.saturating_sub(later.begin_ms);
             span.last.revision < end.revision && age_ms < retention_ms
         })
     }
 
-    /// Rejects a timeline that was chosen by default if its source was rolled back, so that the user must choose explicitly.
+    /// Rejects a timeline that was chosen by default if its source was rolled back, so that the
+    /// user must choose explicitly.
     ///
     /// # Errors
     /// When [`ArchiveReader::pre_rollback_timeline`] finds an earlier timeline.
@@ -135,9 +159,11 @@ impl ArchiveReader {
         }
     }
 
-    /// Returns the number of the timeline to monitor, the time of its newest restorable state, and the age of that state, which is `None` if the time is in the future.
+    /// Returns the number of the timeline to monitor, the time of its newest restorable state, and
+    /// the age of that state, which is `None` if the time is in the future.
     ///
-    /// If timelines overlap, the oldest is reported, so that the archiver of a restore drill cannot hide a dead archiver of production.
+    /// If timelines overlap, the oldest is reported, so that the archiver of a restore drill cannot
+    /// hide a dead archiver of production.
     #[must_use]
     pub fn age(&self) -> Option<(u32, u64, Option<u64>)> {
         let chosen = self.choose(None)?;
@@ -153,23 +179,32 @@ impl ArchiveReader {
     /// # Errors
     /// When the point cannot be restored, or is ambiguous.
     pub fn locate(&self, at: Option<RestorePoint>) -> Result<ResolvedPoint, UnrestorablePoint> {
-        let empty = UnrestorablePoint { timeline: 0, reason: UnrestorableReason::NoBase, nearest: [None; 2] };
+        let empty = UnrestorablePoint {
+            timeline: 0,
+            reason: UnrestorableReason::NoBase,
+            nearest: [None; 2],
+        };
         let catalog = self.choose(at).ok_or(empty)?;
         if let Some(other) = self.overlapping(catalog) {
-            return Err(catalog.error(UnrestorableReason::Overlap(other.timeline.number), [None; 2]));
+            return Err(
+                catalog.error(UnrestorableReason::Overlap(other.timeline.number), [None; 2])
+            );
         }
         self.check_not_rolled_back(catalog)?;
 
-        // A merge may have deleted an object since the listing. List again, until the same object is missing twice in a row.
+        // A merge may have deleted an object since the listing. List again, until the same object
+        // is missing twice in a row.
         let mut found = catalog.locate(at);
         let mut missed = String::new();
         for _ in 0..MAX_LISTINGS {
             match &found {
-                Err(UnrestorablePoint { reason: UnrestorableReason::Unreadable(ArchiveError::Missing(name)), .. })
-                    if *name != missed =>
-                {
+                Err(UnrestorablePoint {
+                    reason: UnrestorableReason::Unreadable(ArchiveError::Missing(name)),
+                    ..
+                }) if *name != missed => {
                     missed.clone_from(name);
-                    found = catalog.relist(at.is_none().then_some(RestorePoint::LATEST))?.locate(at);
+                    found =
+                        catalog.relist(at.is_none().then_some(RestorePoint::LATEST))?.locate(at);
                 }
                 _ => break,
             }
@@ -180,25 +215,36 @@ impl ArchiveReader {
 
 impl TimelineCatalog {
     fn relist(&self, since: Option<RestorePoint>) -> Result<TimelineCatalog, UnrestorablePoint> {
-        let catalog =
-            TimelineCatalog::read(&self.timeline, since).map_err(|error| self.unreadable_error(0, error))?;
+        let catalog = TimelineCatalog::read(&self.timeline, since)
+            .map_err(|error| self.unreadable_error(0, error))?;
         Ok(TimelineCatalog { trusts_reconnects: self.trusts_reconnects, ..catalog })
     }
 
-    /// Returns the state at a point, with its history. If a base backup is missing or corrupt, falls back on another one.
+    /// Returns the state at a point, with its history. If a base backup is missing or corrupt,
+    /// falls back on another one.
     ///
     /// # Errors
-    /// When the base backups or the log that lead to the point cannot be read, or the source may have been replaced at a reconnect point in between.
-    pub fn backup(&self, point: &ResolvedPoint, host: &impl ArchiveReaderHost) -> Result<VerifiedBackup, UnrestorablePoint> {
+    /// When the base backups or the log that lead to the point cannot be read, or the source may
+    /// have been replaced at a reconnect point in between.
+    pub fn backup(
+        &self,
+        point: &ResolvedPoint,
+        host: &impl ArchiveReaderHost,
+    ) -> Result<VerifiedBackup, UnrestorablePoint> {
         let mut lost = BTreeMap::<BaseBackup, ArchiveError>::new();
         let mut whole = None;
         loop {
             let catalog = whole.as_ref().unwrap_or(self);
-            // Fall back only on a base backup of the same epoch, since another epoch may have another history.
-            let is_usable = |candidate: &BaseBackup| lost.keys().all(|lost| lost != candidate && lost.epoch == candidate.epoch);
+            // Fall back only on a base backup of the same epoch, since another epoch may have
+            // another history.
+            let is_usable = |candidate: &BaseBackup| {
+                lost.keys().all(|lost| lost != candidate && lost.epoch == candidate.epoch)
+            };
             let Some(base) = catalog.bases_of(point).into_iter().find(is_usable) else {
                 let later = catalog.bases.iter().filter(|candidate| !lost.contains_key(candidate));
-                let after = later.map(|candidate| candidate.revision).find(|revision| *revision > point.revision);
+                let after = later
+                    .map(|candidate| candidate.revision)
+                    .find(|revision| *revision > point.revision);
                 let (base, loss) =
                     lost.pop_first().ok_or_else(|| catalog.outside_spans_error(point.revision))?;
                 let mut error = catalog.unreadable_error(base.revision.min(point.revision), loss);
@@ -213,7 +259,8 @@ impl TimelineCatalog {
                     backup.warnings.extend(lost.values().map(warn));
                     if let Some(path) = &point.replay_path {
                         let wanted = (point.revision, path);
-                        let warning = catalog.check_replay_path(wanted, (&base, &mut backup), host)?;
+                        let warning =
+                            catalog.check_replay_path(wanted, (&base, &mut backup), host)?;
                         backup.warnings.push(warning);
                     }
                     return catalog.replay(&base, backup, point, host);
@@ -228,7 +275,11 @@ impl TimelineCatalog {
     }
 
     /// Downloads and verifies a base backup.
-    pub(super) fn open_base(&self, base: &BaseBackup, host: &impl ArchiveReaderHost) -> Result<VerifiedBackup, ArchiveError> {
+    pub(super) fn open_base(
+        &self,
+        base: &BaseBackup,
+        host: &impl ArchiveReaderHost,
+    ) -> Result<VerifiedBackup, ArchiveError> {
         let mut file = host.temp_file()?;
         let progress = host.progress();
         let out = BufWriter::with_capacity(1 << 20, &mut file);
@@ -251,7 +302,8 @@ impl TimelineCatalog {
         }
     }
 
-    /// Continues `backup`, which was read from `base`, with the log up to `point`. The segments are first copied to a temporary file, because a restore reads them several times.
+    /// Continues `backup`, which was read from `base`, with the log up to `point`. The segments are
+    /// first copied to a temporary file, because a restore reads them several times.
     fn replay(
         &self,
         base: &BaseBackup,
@@ -262,11 +314,13 @@ impl TimelineCatalog {
         let failed = |error: io::Error| self.unreadable_error(0, error.into());
         let file = host.temp_file().map_err(failed)?;
         let progress = host.progress();
-        let mut staged = StagedSegments { file, segments: Vec::new(), next_index: 0, read_bytes: 0, bytes: 0 };
+        let mut staged =
+            StagedSegments { file, segments: Vec::new(), next_index: 0, read_bytes: 0, bytes: 0 };
         let mut ttls = BTreeMap::new();
 
         let last = point.revision;
-        let epochs = point.replay_path.as_ref().map_or(base.epoch..=base.epoch, |path| path.epochs.clone());
+        let epochs =
+            point.replay_path.as_ref().map_or(base.epoch..=base.epoch, |path| path.epochs.clone());
         let total = self.log(base.revision + 1, last).remaining_bytes;
 
         for part in self.changes(base.revision + 1, last) {
@@ -275,9 +329,11 @@ impl TimelineCatalog {
                 return Err(self.unreadable_error(first, self.timeline.missing_error(first)));
             }
 
-            // If only a part of the segment is replayed, take only the leases that this part uses. A later revision may have reused a lease id with another TTL.
+            // If only a part of the segment is replayed, take only the leases that this part uses.
+            // A later revision may have reused a lease id with another TTL.
             let is_whole = segment.header.extent.last_revision() <= last;
-            let used_leases = changes.iter().filter(|_| !is_whole).flat_map(|change| change.events());
+            let used_leases =
+                changes.iter().filter(|_| !is_whole).flat_map(|change| change.events());
             let used_leases = BTreeSet::from_iter(used_leases.map(|event| event.lease));
             ttls.extend(
                 leases
@@ -298,12 +354,21 @@ impl TimelineCatalog {
     }
 
     /// Returns the revisions from `first` to `last`. A hole is an error.
-    pub fn changes(&self, first: u64, last: u64) -> impl Iterator<Item = Result<SegmentSlice, UnrestorablePoint>> {
+    pub fn changes(
+        &self,
+        first: u64,
+        last: u64,
+    ) -> impl Iterator<Item = Result<SegmentSlice, UnrestorablePoint>> {
         self.log(first, last).map(|read| {
             let (first, cause) = match read {
-                Ok(SegmentSlice { segment, first_revision: first, .. }) if segment.header.extent.is_hole() => {
+                Ok(SegmentSlice { segment, first_revision: first, .. })
+                    if segment.header.extent.is_hole() =>
+                {
                     let last = segment.header.extent.last_revision();
-                    (first, ArchiveError::Missing(format!("the log from revision {first} to {last}")))
+                    (
+                        first,
+                        ArchiveError::Missing(format!("the log from revision {first} to {last}")),
+                    )
                 }
                 Ok(part) => return Ok(part),
                 Err(failure) => failure,
@@ -316,7 +381,11 @@ impl TimelineCatalog {
     ///
     /// # Errors
     /// When the bucket fails.
-    pub fn verify(&self, host: &impl ArchiveReaderHost, report: &mut ArchiveVerifyReport) -> Result<(), ArchiveError> {
+    pub fn verify(
+        &self,
+        host: &impl ArchiveReaderHost,
+        report: &mut ArchiveVerifyReport,
+    ) -> Result<(), ArchiveError> {
         let progress = host.progress();
         let mut losses = self.losses.clone();
         let mut log = self.whole_log();
@@ -351,7 +420,8 @@ impl TimelineCatalog {
     }
 }
 
-/// The log segments of a restore, kept in a temporary file because the restore reads them several times.
+/// The log segments of a restore, kept in a temporary file because the restore reads them several
+/// times.
 struct StagedSegments<F> {
     file: F,
     /// For each segment: its encoded size, and the indexes of the changes to replay.
@@ -369,12 +439,15 @@ impl<F: Read + Seek + Send + 'static> EventSource for StagedSegments<F> {
     }
 
     fn next(&mut self) -> io::Result<Option<Vec<KeyValue>>> {
-        let Some((len, wanted)) = self.segments.get(self.next_index).cloned() else { return Ok(None) };
+        let Some((len, wanted)) = self.segments.get(self.next_index).cloned() else {
+            return Ok(None);
+        };
         let mut bytes = vec![0; len];
         self.file.read_exact(&mut bytes)?;
         self.next_index = self.next_index + 1;
         self.read_bytes = self.read_bytes + len as u64;
-        let content = ArchiveSegment::take(&mut Bytes::from(bytes)).and_then(|segment| segment.content_unvalidated());
+        let content = ArchiveSegment::take(&mut Bytes::from(bytes))
+            .and_then(|segment| segment.content_unvalidated());
         let changes = content.map_err(io::Error::other)?.changes;
         Ok(Some(changes[wanted].iter().flat_map(|change| change.events()).collect()))
     }

@@ -1,26 +1,34 @@
-//! Restores the revisions between a reconnect point (‖) and the next base backup. At a reconnect point, the archiver could not prove that the source cluster still had the same history.
+//! Restores the revisions between a reconnect point (‖) and the next base backup. At a reconnect
+//! point, the archiver could not prove that the source cluster still had the same history.
 //!
 //! ```text
 //!   log     ── 100 ──────── 250 ‖ 251 ──────── 400 ──
 //!   bases      ^ replayed              ^ wanted  ^ compared
 //! ```
 //!
-//! A rebuilt etcd keeps its cluster id, so each new connection to etcd is a reconnect point. An archive of mökv rarely has one. The history in the next base backup usually includes the revisions since the reconnect. They are then restored from that backup, with its users and leases, and this module is not needed.
+//! A rebuilt etcd keeps its cluster id, so each new connection to etcd is a reconnect point. An
+//! archive of mökv rarely has one. The history in the next base backup usually includes the
+//! revisions since the reconnect. They are then restored from that backup, with its users and
+//! leases, and this module is not needed.
 //!
-//! Otherwise the log is replayed from an earlier base backup. Most reconnects reach the same cluster, so a restore accepts the replay if continuing it up to the next base backup gives the same keys as that backup. It still warns, because later writes may have overwritten everything that differed.
+//! Otherwise the log is replayed from an earlier base backup. Most reconnects reach the same
+//! cluster, so a restore accepts the replay if continuing it up to the next base backup gives the
+//! same keys as that backup. It still warns, because later writes may have overwritten everything
+//! that differed.
 
 use std::collections::BTreeMap;
 
 use super::catalog::{TimelineCatalog, has_state, is_contiguous};
 use super::events::EncodedEvents;
 use super::layout::BaseBackup;
-use super::restore_point::{ReplayPath, TimedRevision, UnrestorableReason, UnrestorablePoint};
 use super::reader::ArchiveReaderHost;
+use super::restore_point::{ReplayPath, TimedRevision, UnrestorablePoint, UnrestorableReason};
 use crate::backup::VerifiedBackup;
 use crate::backup::limits::hash;
 use crate::proto::mvccpb::KeyValue;
 
-/// Maps the hash of each live key to the hash of its current version, so that two states can be compared in little memory.
+/// Maps the hash of each live key to the hash of its current version, so that two states can be
+/// compared in little memory.
 #[derive(Default, PartialEq, Eq)]
 struct KeyHashes(BTreeMap<u64, u64>);
 
@@ -34,28 +42,36 @@ impl KeyHashes {
 }
 
 impl TimelineCatalog {
-    /// Returns the replay path to a revision that is in no restorable span, if only reconnect points separate it from an earlier base backup.
+    /// Returns the replay path to a revision that is in no restorable span, if only reconnect
+    /// points separate it from an earlier base backup.
     #[must_use]
     pub fn replay_path(&self, revision: u64) -> Option<ReplayPath> {
-        if self.spans.iter().any(|span| (span.first.revision..=span.last.revision).contains(&revision)) {
+        if self
+            .spans
+            .iter()
+            .any(|span| (span.first.revision..=span.last.revision).contains(&revision))
+        {
             return None;
         }
 
         // Find the series of runs that are joined by reconnect points and include the revision.
-        let mut chains = self.runs.chunk_by(|one, next| is_contiguous(one, next) && one.epoch < next.epoch);
+        let mut chains =
+            self.runs.chunk_by(|one, next| is_contiguous(one, next) && one.epoch < next.epoch);
         let (chain, index) = chains.find_map(|chain| {
             Some((chain, chain.iter().position(|run| has_state(run, revision))?))
         })?;
 
         let (before, after) = chain.split_at(index);
         let [mut earlier, later] = [before, after].map(|runs| {
-            let is_within =
-                |base: &BaseBackup| self.run_of(base).is_some_and(|index| runs.contains(&self.runs[index]));
+            let is_within = |base: &BaseBackup| {
+                self.run_of(base).is_some_and(|index| runs.contains(&self.runs[index]))
+            };
             Vec::from_iter(self.bases.iter().copied().filter(is_within))
         });
 
         if earlier.is_empty() {
-            // A base backup that replaced the log on a full volume has an epoch of its own, so no run continues it. Match it by its revision instead.
+            // A base backup that replaced the log on a full volume has an epoch of its own, so no
+            // run continues it. Match it by its revision instead.
             let is_start = |base: &&BaseBackup| {
                 base.revision < revision && chain.iter().any(|run| has_state(run, base.revision))
             };
@@ -63,17 +79,28 @@ impl TimelineCatalog {
         }
 
         earlier.reverse();
-        let last = after.last().map(|run| TimedRevision { revision: run.last_revision(), time_ms: run.to_ms })?;
+        let last = after
+            .last()
+            .map(|run| TimedRevision { revision: run.last_revision(), time_ms: run.to_ms })?;
         let epochs = chain[0].epoch..=after[0].epoch;
-        (!earlier.is_empty()).then_some(ReplayPath { last, epochs, earlier_bases: earlier, later_bases: later })
+        (!earlier.is_empty()).then_some(ReplayPath {
+            last,
+            epochs,
+            earlier_bases: earlier,
+            later_bases: later,
+        })
     }
 
-    /// Returns the replay path to a revision, if a later base backup can confirm it or the user has passed `--cross-seams`.
+    /// Returns the replay path to a revision, if a later base backup can confirm it or the user has
+    /// passed `--cross-seams`.
     pub(super) fn usable_replay_path(&self, revision: u64) -> Option<ReplayPath> {
-        self.replay_path(revision).filter(|path| self.trusts_reconnects || !path.later_bases.is_empty())
+        self.replay_path(revision)
+            .filter(|path| self.trusts_reconnects || !path.later_bases.is_empty())
     }
 
-    /// Checks that the source was not replaced along a replay path. Applies the log to the keys of `backup`, which was read from `base`, and compares the result with the next intact base backup. Returns the warning to show for a restore of `revision`.
+    /// Checks that the source was not replaced along a replay path. Applies the log to the keys of
+    /// `backup`, which was read from `base`, and compares the result with the next intact base
+    /// backup. Returns the warning to show for a restore of `revision`.
     pub(super) fn check_replay_path(
         &self,
         (revision, path): (u64, &ReplayPath),
@@ -94,7 +121,11 @@ impl TimelineCatalog {
             let mut keys = self.key_hashes(base, backup, host)?;
             let last = next.revision;
             let replayed = self.changes(base.revision + 1, last).try_for_each(|part| {
-                part?.changes.iter().flat_map(|change| change.events()).for_each(|event| keys.add(event));
+                part?
+                    .changes
+                    .iter()
+                    .flat_map(|change| change.events())
+                    .for_each(|event| keys.add(event));
                 Ok(())
             });
 
@@ -108,17 +139,20 @@ impl TimelineCatalog {
                 Ok(()) if next.epoch == *path.epochs.end() => {
                     return Err(error_for(UnrestorableReason::SourceReplaced));
                 }
-                // The history may diverge, or the log be corrupt, only after `revision`, so nothing is proven either way.
+                // The history may diverge, or the log be corrupt, only after `revision`, so nothing
+                // is proven either way.
                 Ok(()) => break,
-                Err(UnrestorablePoint { reason: UnrestorableReason::Unreadable(cause), .. }) if cause.is_loss() => break,
+                Err(UnrestorablePoint {
+                    reason: UnrestorableReason::Unreadable(cause), ..
+                }) if cause.is_loss() => break,
                 Err(unrestorable) => return Err(unrestorable),
             }
         }
 
         match self.trusts_reconnects {
-            true => {
-                Ok(format!("{reconnect_note}; if the source was replaced then, this mixes two histories"))
-            }
+            true => Ok(format!(
+                "{reconnect_note}; if the source was replaced then, this mixes two histories"
+            )),
             false => Err(error_for(UnrestorableReason::UnconfirmedReconnect)),
         }
     }

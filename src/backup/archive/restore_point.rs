@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::layout::{BaseBackup, ArchiveError};
+use super::layout::{ArchiveError, BaseBackup};
 
 /// A position in the history of a cluster, as a user names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,21 +36,25 @@ pub struct ResolvedPoint {
     pub cluster: u64,
     /// The revision.
     pub revision: u64,
-    /// The time at which the archiver received the revision, or else the time of a base backup that has it.
+    /// The time at which the archiver received the revision, or else the time of a base backup that
+    /// has it.
     pub time_ms: u64,
     /// The reason why the state may not be the one that was asked for.
     pub warning: Option<RestoreWarning>,
-    /// The way to replay the log to the revision across reconnect points, if no restorable span contains it. [`TimelineCatalog::backup`](super::TimelineCatalog::backup) verifies it.
+    /// The way to replay the log to the revision across reconnect points, if no restorable span
+    /// contains it. [`TimelineCatalog::backup`](super::TimelineCatalog::backup) verifies it.
     pub replay_path: Option<ReplayPath>,
     pub(super) epoch: u64,
-    /// The requested time, or `u64::MAX` if no time was requested. Base backups from after it are avoided, because they may have later users.
+    /// The requested time, or `u64::MAX` if no time was requested. Base backups from after it are
+    /// avoided, because they may have later users.
     pub(super) requested_ms: u64,
 }
 
 /// The reason why a restored state may not be the one that was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreWarning {
-    /// The probes before and after the requested time saw different revisions, so the exact revision is unknown.
+    /// The probes before and after the requested time saw different revisions, so the exact
+    /// revision is unknown.
     BetweenProbes {
         /// The revision of the next probe. The source may have had any revision up to it.
         revision: u64,
@@ -59,13 +63,16 @@ pub enum RestoreWarning {
         /// True if the two probes are so close together that the user is not warned.
         is_brief: bool,
     },
-    /// No probe was stored after the requested time, so writes before it may be missing. The log ends with this revision.
+    /// No probe was stored after the requested time, so writes before it may be missing. The log
+    /// ends with this revision.
     NoLaterProbe(u64),
     /// The log continues to this revision, but that part cannot be reached from any base backup.
     UnreachableLog(u64),
-    /// The log continues to this revision, but only after a reconnect point that no later base backup confirms.
+    /// The log continues to this revision, but only after a reconnect point that no later base
+    /// backup confirms.
     UnconfirmedReconnect(u64),
-    /// The revision is restored from another epoch than that of the requested time. If the source was replaced at the reconnect point in between, the state differs.
+    /// The revision is restored from another epoch than that of the requested time. If the source
+    /// was replaced at the reconnect point in between, the state differs.
     OtherEpoch,
 }
 
@@ -75,16 +82,19 @@ impl RestoreWarning {
     }
 }
 
-/// A part of the log without gaps that leads from a base backup to a revision, across reconnect points.
+/// A part of the log without gaps that leads from a base backup to a revision, across reconnect
+/// points.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayPath {
     /// The last revision of this part of the log.
     pub last: TimedRevision,
     /// The epochs from the start of the path up to that of the wanted revision.
     pub(super) epochs: RangeInclusive<u64>,
-    /// The base backups before the reconnect points, from which the replay can start. The nearest comes first.
+    /// The base backups before the reconnect points, from which the replay can start. The nearest
+    /// comes first.
     pub(super) earlier_bases: Vec<BaseBackup>,
-    /// The base backups after the wanted revision, with which the replay can be compared. The nearest comes first.
+    /// The base backups after the wanted revision, with which the replay can be compared. The
+    /// nearest comes first.
     pub(super) later_bases: Vec<BaseBackup>,
 }
 
@@ -99,7 +109,8 @@ pub enum UnrestorableReason {
     Hole,
     /// The log has the revision, but it cannot be reached from any base backup.
     Unreachable,
-    /// The point follows a reconnect of the archiver, and no base backup confirms that the source stayed the same.
+    /// The point follows a reconnect of the archiver, and no base backup confirms that the source
+    /// stayed the same.
     UnconfirmedReconnect,
     /// The point follows a reconnect of the archiver at which the source was replaced.
     SourceReplaced,
@@ -107,11 +118,13 @@ pub enum UnrestorableReason {
     After,
     /// An object that the restore needs cannot be read.
     Unreadable(ArchiveError),
-    /// A clock was set back, so the requested time matches both revisions in [`UnrestorablePoint::nearest`].
+    /// A clock was set back, so the requested time matches both revisions in
+    /// [`UnrestorablePoint::nearest`].
     Ambiguous,
     /// The timeline with this number was written at the same time, so the user must choose one.
     Overlap(u32),
-    /// The timeline began below the last revision of an earlier one, so its cluster may have restarted without its data.
+    /// The timeline began below the last revision of an earlier one, so its cluster may have
+    /// restarted without its data.
     RolledBack,
 }
 

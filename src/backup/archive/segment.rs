@@ -1,4 +1,5 @@
-//! Encodes and decodes the segments of an archive's log. An object holds one segment or, if it is a pack, several in a row.
+//! Encodes and decodes the segments of an archive's log. An object holds one segment or, if it is a
+//! pack, several in a row.
 //!
 //! ```text
 //!             0          8   12      16
@@ -9,7 +10,11 @@
 //!             +----------+---+-------+-------------+----------------------------+
 //! ```
 //!
-//! The messages are [`ArchiveSegmentHeader`] and [`SegmentContent`], or `Format1Segment`. `length` is the uncompressed length of the message that follows it, and `crc32` covers both. A header has the size and the checksum of its content, so the headers serve as the index of a pack. Numbers are little-endian, and times are milliseconds since 1970. The protobuf field numbers are part of the stored format, and must not change.
+//! The messages are [`ArchiveSegmentHeader`] and [`SegmentContent`], or `Format1Segment`. `length`
+//! is the uncompressed length of the message that follows it, and `crc32` covers both. A header has
+//! the size and the checksum of its content, so the headers serve as the index of a pack. Numbers
+//! are little-endian, and times are milliseconds since 1970. The protobuf field numbers are part of
+//! the stored format, and must not change.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
@@ -22,19 +27,21 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use thiserror::Error;
 
+use super::events::{EncodedEvents, RevisionDigest};
 use crate::backup::archive::segment::SegmentDecodeError::Corrupt;
-use super::events::{RevisionDigest, EncodedEvents};
 use crate::proto::mvccpb::KeyValue;
 
 /// The format that this release writes, and the latest that it reads.
 pub const VERSION: u32 = 2;
 /// The number of bytes at the start of an object that always include its first header.
 pub(super) const HEADER_PREFIX_BYTES: u64 = 4096;
-/// The limit for revisions, which have 48 bits in a store. Times and counts get the same limit, so that adding them cannot overflow.
+/// The limit for revisions, which have 48 bits in a store. Times and counts get the same limit, so
+/// that adding them cannot overflow.
 pub(super) const MAX_NUMBER: u64 = 1 << 48;
 
 const MAGIC: &[u8; 8] = b"MOKVARCH";
-/// The maximum size of a decompressed message: a full segment, plus one revision as large as the largest gRPC response.
+/// The maximum size of a decompressed message: a full segment, plus one revision as large as the
+/// largest gRPC response.
 const MAX_MESSAGE_BYTES: u64 = 3 << 30;
 const WRONG_CHECKSUM: SegmentDecodeError = Corrupt("its checksum is wrong");
 const INVALID: SegmentDecodeError = Corrupt("its content is invalid");
@@ -45,7 +52,8 @@ pub struct ArchivePosition {
     /// The first revision after this position.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The number of segments since the last one that had a revision. It gives distinct names to the segments of an idle source, which have only probes.
+    /// The number of segments since the last one that had a revision. It gives distinct names to
+    /// the segments of an idle source, which have only probes.
     #[prost(uint64, tag = "2")]
     pub idle_count: u64,
 }
@@ -59,19 +67,23 @@ pub struct ArchiveExtent {
     /// The position at which the next segment starts.
     #[prost(message, required, tag = "2")]
     pub end: ArchivePosition,
-    /// The last revision of the most recent hole (a range of missed revisions), up to and including this extent.
+    /// The last revision of the most recent hole (a range of missed revisions), up to and including
+    /// this extent.
     #[prost(uint64, tag = "3")]
     pub hole_end: u64,
-    /// A number that rises at each reconnect point, where the archiver could not prove that the source's history stayed the same.
+    /// A number that rises at each reconnect point, where the archiver could not prove that the
+    /// source's history stayed the same.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
-    /// The earliest time of a change or probe in the content. For a hole, it is the time at which the hole was detected.
+    /// The earliest time of a change or probe in the content. For a hole, it is the time at which
+    /// the hole was detected.
     #[prost(uint64, tag = "5")]
     pub from_ms: u64,
     /// The latest time of a change or probe in the content, or for a hole the same as `from_ms`.
     #[prost(uint64, tag = "6")]
     pub to_ms: u64,
-    /// The time at which the most recent probe was sent. The log up to here has every write that was acknowledged before that time.
+    /// The time at which the most recent probe was sent. The log up to here has every write that
+    /// was acknowledged before that time.
     #[prost(uint64, tag = "7")]
     pub complete_until_ms: u64,
 }
@@ -83,7 +95,8 @@ impl ArchiveExtent {
         self.end.revision.saturating_sub(1)
     }
 
-    /// Returns true if the extent begins with missing revisions. If it is a single segment, all its revisions are missing.
+    /// Returns true if the extent begins with missing revisions. If it is a single segment, all its
+    /// revisions are missing.
     #[must_use]
     pub fn is_hole(&self) -> bool {
         self.hole_end >= self.start.revision
@@ -101,15 +114,19 @@ impl ArchiveExtent {
         ArchiveExtent { start: self.start, from_ms, to_ms, ..next }
     }
 
-    /// Moves the start, and keeps the last revision. If no revision is left in the extent, its end is the next idle position after `start`.
+    /// Moves the start, and keeps the last revision. If no revision is left in the extent, its end
+    /// is the next idle position after `start`.
     pub(super) fn begin_at(&mut self, start: ArchivePosition) {
         self.start = start;
-        self.end.idle_count = if self.end.revision == start.revision { start.idle_count + 1 } else { 0 };
+        self.end.idle_count =
+            if self.end.revision == start.revision { start.idle_count + 1 } else { 0 };
     }
 
     pub(super) fn is_valid(&self) -> bool {
-        let ArchiveExtent { start, end, hole_end, epoch, from_ms, to_ms, complete_until_ms } = *self;
-        let numbers = [start.idle_count, end.revision, end.idle_count, epoch, to_ms, complete_until_ms];
+        let ArchiveExtent { start, end, hole_end, epoch, from_ms, to_ms, complete_until_ms } =
+            *self;
+        let numbers =
+            [start.idle_count, end.revision, end.idle_count, epoch, to_ms, complete_until_ms];
         start < end
             && hole_end < end.revision
             && from_ms <= to_ms
@@ -117,7 +134,8 @@ impl ArchiveExtent {
     }
 }
 
-/// The header of a segment. The last header of a timeline has everything that an archiver needs to continue the log.
+/// The header of a segment. The last header of a timeline has everything that an archiver needs to
+/// continue the log.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ArchiveSegmentHeader {
     /// The revisions and times.
@@ -126,13 +144,15 @@ pub struct ArchiveSegmentHeader {
     /// The id of the source cluster, as in the headers of its responses.
     #[prost(uint64, tag = "2")]
     pub cluster: u64,
-    /// The reading of the uptime clock (see `clock`) when the segment was stored, or 0 if it was written in format 1.
+    /// The reading of the uptime clock (see `clock`) when the segment was stored, or 0 if it was
+    /// written in format 1.
     #[prost(uint64, tag = "3")]
     pub uptime_ms: u64,
     /// The retention of the timeline.
     #[prost(uint64, optional, tag = "4")]
     pub retention_ms: Option<u64>,
-    /// The digest of the log's last revision up to here, with which a resumed watch is compared. `None` if that revision is in a hole.
+    /// The digest of the log's last revision up to here, with which a resumed watch is compared.
+    /// `None` if that revision is in a hole.
     #[prost(message, optional, tag = "5")]
     pub(super) digest: Option<RevisionDigest>,
     #[prost(uint64, tag = "6")]
@@ -141,7 +161,8 @@ pub struct ArchiveSegmentHeader {
     deflated_bytes: u64,
     #[prost(fixed32, tag = "8")]
     deflated_crc: u32,
-    /// The time at which the timeline began, or 0 if it began in format 1. Every header repeats it, so that an overlap of two timelines is still detected after the first segments are pruned.
+    /// The time at which the timeline began, or 0 if it began in format 1. Every header repeats it,
+    /// so that an overlap of two timelines is still detected after the first segments are pruned.
     #[prost(uint64, tag = "9")]
     pub(super) begin_ms: u64,
 }
@@ -152,7 +173,8 @@ pub struct SegmentContent {
     /// One change for each revision, in order.
     #[prost(message, repeated, tag = "1")]
     pub changes: Vec<ArchivedRevision>,
-    /// The TTL of each lease that the events refer to, in seconds. It is 0 if the lease had ended when the archiver looked it up.
+    /// The TTL of each lease that the events refer to, in seconds. It is 0 if the lease had ended
+    /// when the archiver looked it up.
     #[prost(btree_map = "int64, uint64", tag = "2")]
     pub leases: BTreeMap<i64, u64>,
     /// The probes that saw one of these revisions, or an earlier one.
@@ -163,10 +185,12 @@ pub struct SegmentContent {
 /// The events of one revision, and the time by which the source had committed it.
 #[derive(Clone, PartialEq, Message)]
 pub struct ArchivedRevision {
-    /// The time at which the revision arrived at the archiver, or at which an earlier probe response already showed it.
+    /// The time at which the revision arrived at the archiver, or at which an earlier probe
+    /// response already showed it.
     #[prost(uint64, tag = "1")]
     pub time_ms: u64,
-    /// True if no watch was open when the revision was committed. The commit may then be much earlier than `time_ms`.
+    /// True if no watch was open when the revision was committed. The commit may then be much
+    /// earlier than `time_ms`.
     #[prost(bool, tag = "2")]
     pub is_late: bool,
     /// The encoded events, as in [`EncodedEvents`].
@@ -240,13 +264,17 @@ impl ArchiveSegmentHeader {
         self.uptime_ms == 0
     }
 
-    /// Returns the reading of the uptime clock. Format 1 has none, so the segment's last wall-clock time is used instead.
+    /// Returns the reading of the uptime clock. Format 1 has none, so the segment's last wall-clock
+    /// time is used instead.
     pub(super) fn uptime_or_wall_ms(&self) -> u64 {
         if self.is_format_1() { self.extent.to_ms } else { self.uptime_ms }
     }
 
-    /// Removes the header from the start of an object, and returns it. Returns `None` for format 1, which has no header.
-    pub(super) fn take(bytes: &mut Bytes) -> Result<Option<ArchiveSegmentHeader>, SegmentDecodeError> {
+    /// Removes the header from the start of an object, and returns it. Returns `None` for format 1,
+    /// which has no header.
+    pub(super) fn take(
+        bytes: &mut Bytes,
+    ) -> Result<Option<ArchiveSegmentHeader>, SegmentDecodeError> {
         let rest = bytes.strip_prefix(MAGIC).filter(|rest| rest.len() >= 16);
         let mut rest = rest.ok_or(Corrupt("it does not begin as a segment"))?;
 
@@ -260,8 +288,10 @@ impl ArchiveSegmentHeader {
             _ => return Err(SegmentDecodeError::Newer(version)),
         }
 
-        let checked = rest.get(..4 + len as usize).filter(|covered| crc32fast::hash(covered) == crc);
-        let header = ArchiveSegmentHeader::decode(&checked.ok_or(WRONG_CHECKSUM)?[4..]).map_err(|_| INVALID)?;
+        let checked =
+            rest.get(..4 + len as usize).filter(|covered| crc32fast::hash(covered) == crc);
+        let header = ArchiveSegmentHeader::decode(&checked.ok_or(WRONG_CHECKSUM)?[4..])
+            .map_err(|_| INVALID)?;
         bytes.advance(20 + len as usize);
 
         let is_valid = header.extent.is_valid() && header.uptime_ms <= MAX_NUMBER;
@@ -278,7 +308,8 @@ pub struct ArchiveSegment {
 }
 
 impl ArchiveSegment {
-    /// Builds a segment by compressing `content`. Sets the times and the digest in `header` from the content, and keeps the given ones if the content has none.
+    /// Builds a segment by compressing `content`. Sets the times and the digest in `header` from
+    /// the content, and keeps the given ones if the content has none.
     #[must_use]
     pub fn new(mut header: ArchiveSegmentHeader, content: &SegmentContent) -> ArchiveSegment {
         let SegmentContent { changes, probes, .. } = content;
@@ -287,8 +318,12 @@ impl ArchiveSegment {
         let extent = &mut header.extent;
         extent.from_ms = times.clone().min().unwrap_or(extent.from_ms);
         extent.to_ms = times.max().unwrap_or(extent.to_ms);
-        extent.complete_until_ms = probes.last().map_or(extent.complete_until_ms, |probe| probe.sent_ms);
-        header.digest = changes.last().map(|change| EncodedEvents(change.encoded.clone()).digest()).or(header.digest);
+        extent.complete_until_ms =
+            probes.last().map_or(extent.complete_until_ms, |probe| probe.sent_ms);
+        header.digest = changes
+            .last()
+            .map(|change| EncodedEvents(change.encoded.clone()).digest())
+            .or(header.digest);
 
         let deflated = Bytes::from(deflate(content).expect("a vector grows"));
         header.content_bytes = content.encoded_len() as u64;
@@ -314,9 +349,10 @@ impl ArchiveSegment {
     /// When the bytes are corrupt, or have a later format.
     pub fn take(bytes: &mut Bytes) -> Result<ArchiveSegment, SegmentDecodeError> {
         match ArchiveSegmentHeader::take(bytes)? {
-            Some(header) if header.deflated_bytes <= bytes.len() as u64 => {
-                Ok(ArchiveSegment { header, deflated: bytes.split_to(header.deflated_bytes as usize) })
-            }
+            Some(header) if header.deflated_bytes <= bytes.len() as u64 => Ok(ArchiveSegment {
+                header,
+                deflated: bytes.split_to(header.deflated_bytes as usize),
+            }),
             Some(_) => Err(Corrupt("it is cut short")),
             None => ArchiveSegment::from_format_1(&std::mem::take(bytes)[12..]),
         }
@@ -336,12 +372,14 @@ impl ArchiveSegment {
         };
         let changes = changes.into_iter().map(change).collect();
 
-        let [start, end] =
-            [first, last.wrapping_add(1)].map(|revision| ArchivePosition { revision, idle_count: 0 });
+        let [start, end] = [first, last.wrapping_add(1)]
+            .map(|revision| ArchivePosition { revision, idle_count: 0 });
         let [from_ms, to_ms, complete_until_ms] = [time_ms; 3];
-        let extent = ArchiveExtent { start, end, hole_end, epoch: 0, from_ms, to_ms, complete_until_ms };
+        let extent =
+            ArchiveExtent { start, end, hole_end, epoch: 0, from_ms, to_ms, complete_until_ms };
         let header = ArchiveSegmentHeader { extent, cluster, ..ArchiveSegmentHeader::default() };
-        let segment = ArchiveSegment::new(header, &SegmentContent { changes, leases, probes: Vec::new() });
+        let segment =
+            ArchiveSegment::new(header, &SegmentContent { changes, leases, probes: Vec::new() });
         segment.header.extent.is_valid().then_some(segment).ok_or(INVALID)
     }
 
@@ -350,7 +388,8 @@ impl ArchiveSegment {
         (crc32fast::hash(&self.deflated) == self.header.deflated_crc).ok_or(WRONG_CHECKSUM)
     }
 
-    /// Verifies the checksum and decodes the content, but does not validate the events. Use it only if they were validated before.
+    /// Verifies the checksum and decodes the content, but does not validate the events. Use it only
+    /// if they were validated before.
     pub(super) fn content_unvalidated(&self) -> Result<SegmentContent, SegmentDecodeError> {
         self.verify_checksum().and_then(|()| inflate(self.header.content_bytes, &self.deflated))
     }
@@ -385,7 +424,8 @@ fn deflate(SegmentContent { changes, leases, probes }: &SegmentContent) -> io::R
     let mut out = BufWriter::new(DeflateEncoder::new(Vec::new(), Compression::fast()));
     let mut prefix = Vec::new();
     for change in changes {
-        // Write the protobuf framing and the small fields by hand, so that the events can follow without being copied into a buffer.
+        // Write the protobuf framing and the small fields by hand, so that the events can follow
+        // without being copied into a buffer.
         prefix.clear();
         encode_key(1, WireType::LengthDelimited, &mut prefix);
         encode_varint(change.encoded_len() as u64, &mut prefix);
@@ -396,7 +436,8 @@ fn deflate(SegmentContent { changes, leases, probes }: &SegmentContent) -> io::R
         out.write_all(&change.encoded)?;
     }
 
-    let rest = SegmentContent { changes: Vec::new(), leases: leases.clone(), probes: probes.clone() };
+    let rest =
+        SegmentContent { changes: Vec::new(), leases: leases.clone(), probes: probes.clone() };
     out.write_all(&rest.encode_to_vec())?;
     out.into_inner()?.finish()
 }
@@ -404,6 +445,7 @@ fn deflate(SegmentContent { changes, leases, probes }: &SegmentContent) -> io::R
 fn inflate<M: Message + Default>(len_bytes: u64, deflated: &[u8]) -> Result<M, SegmentDecodeError> {
     let mut inflated = DeflateDecoder::new(deflated).take(len_bytes.min(MAX_MESSAGE_BYTES));
     let mut message = Vec::new();
-    let is_whole = inflated.read_to_end(&mut message).is_ok_and(|read_bytes| read_bytes as u64 == len_bytes);
+    let is_whole =
+        inflated.read_to_end(&mut message).is_ok_and(|read_bytes| read_bytes as u64 == len_bytes);
     is_whole.then(|| M::decode(Bytes::from(message)).ok()).flatten().ok_or(INVALID)
 }

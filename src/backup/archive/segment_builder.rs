@@ -1,26 +1,41 @@
-//! Builds log segments from the events and probes of successive watches, and detects when the source cluster may no longer have the archived history. A probe is a linearizable read of the source's revision.
+//! Builds log segments from the events and probes of successive watches, and detects when the
+//! source cluster may no longer have the archived history. A probe is a linearizable read of the
+//! source's revision.
 //!
-//! Each watch resumes at the last revision that was received, not after it. If the source sends different events for that revision, its history has diverged. This also protects against a watch that begins exactly at the compacted revision, which may lack that revision's deletes: they are archived already.
+//! Each watch resumes at the last revision that was received, not after it. If the source sends
+//! different events for that revision, its history has diverged. This also protects against a watch
+//! that begins exactly at the compacted revision, which may lack that revision's deletes: they are
+//! archived already.
 //!
-//! Equal events prove an equal history only if each new or restored cluster gets a random id, as in mökv. An etcd that is rebuilt with its old flags keeps its id. So each watch of an etcd begins a new *lineage*: a series of watches that are known to follow one history. The appender records each new lineage as a reconnect point.
+//! Equal events prove an equal history only if each new or restored cluster gets a random id, as in
+//! mökv. An etcd that is rebuilt with its old flags keeps its id. So each watch of an etcd begins a
+//! new *lineage*: a series of watches that are known to follow one history. The appender records
+//! each new lineage as a reconnect point.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::clock::ClockReading;
 use super::events::EncodedEvents;
-use super::segment::{ArchivedRevision, SegmentContent, ArchiveSegmentHeader, ArchivePosition, RevisionProbe, ArchiveSegment};
+use super::segment::{
+    ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, ArchivedRevision, RevisionProbe,
+    SegmentContent,
+};
 
-/// The maximum interval between two stored probes. The archive of an idle source therefore looks up to this old, or half its retention if that is less.
+/// The maximum interval between two stored probes. The archive of an idle source therefore looks up
+/// to this old, or half its retention if that is less.
 pub(super) const PROBE_INTERVAL_MS: u64 = 30_000;
 /// The size in memory at which a segment is closed. A single revision may exceed it.
 const FULL_SEGMENT_BYTES: usize = 4 << 20;
 /// The memory that a change or a probe takes, not counting the events.
 const ITEM_OVERHEAD_BYTES: usize = 96;
-/// The timeout for a resumed watch to resend the last archived revision. That revision never arrives if a compaction has removed its events.
+/// The timeout for a resumed watch to resend the last archived revision. That revision never
+/// arrives if a compaction has removed its events.
 const COMPARE_TIMEOUT_MS: u64 = 5000;
-/// The maximum time for which a segment with a change stays open, so that it can include a probe from after that change.
+/// The maximum time for which a segment with a change stays open, so that it can include a probe
+/// from after that change.
 const PROBE_WAIT_MS: u64 = 500;
-/// The maximum number of probes that wait for the watch to reach their revision, and of those that wait for their segment to be stored.
+/// The maximum number of probes that wait for the watch to reach their revision, and of those that
+/// wait for their segment to be stored.
 const MAX_PROBES: usize = 16 << 10;
 /// An upper bound for the revisions that any etcd commits in a millisecond.
 const MAX_REVISIONS_PER_MS: u64 = 100;
@@ -51,26 +66,33 @@ pub(super) struct SegmentBuilder {
     pub(super) last_revision: u64,
     /// True if the source has compacted `last_revision`, so that no watch can resume there.
     is_compacted: bool,
-    /// True if the timeline may only be continued once the source has resent the last archived revision with the same events.
+    /// True if the timeline may only be continued once the source has resent the last archived
+    /// revision with the same events.
     needs_match: bool,
     source: SourceStatus,
-    /// The monotonic deadline for a new watch to resend the last archived revision. `None` while no comparison is pending.
+    /// The monotonic deadline for a new watch to resend the last archived revision. `None` while no
+    /// comparison is pending.
     compare_until_ms: Option<u64>,
     /// True once a source was accepted as the one that continues this timeline.
     pub(super) has_matched: bool,
-    /// A counter that rises with each watch that is not proven to follow the same history as the previous watch. Segments carry it in `ArchiveExtent::epoch` until the appender assigns their real epoch.
+    /// A counter that rises with each watch that is not proven to follow the same history as the
+    /// previous watch. Segments carry it in `ArchiveExtent::epoch` until the appender assigns their
+    /// real epoch.
     pub(super) lineage: u64,
 
-    /// The probes whose revision the watch has not delivered yet, each with the monotonic time at which it was sent.
+    /// The probes whose revision the watch has not delivered yet, each with the monotonic time at
+    /// which it was sent.
     early_probes: VecDeque<(RevisionProbe, u64)>,
     /// The first probe from this monotonic time on is stored, even if the source is idle.
     pub(super) probe_due_ms: u64,
-    /// The probes that do not count for the lag yet. Each entry has the number of segments that must be stored before the probe counts, and the monotonic time at which it was sent.
+    /// The probes that do not count for the lag yet. Each entry has the number of segments that
+    /// must be stored before the probe counts, and the monotonic time at which it was sent.
     pub(super) unconfirmed_probes: VecDeque<(u64, u64)>,
 
     open: SegmentContent,
     open_bytes: usize,
-    /// The monotonic time at which the open segment should be closed, or `None` if nothing in it needs storing yet.
+    /// The monotonic time at which the open segment should be closed, or `None` if nothing in it
+    /// needs storing yet.
     pub(super) close_due_ms: Option<u64>,
     /// The closed segments that the appender has not taken yet, oldest first.
     pub(super) closed: VecDeque<ArchiveSegment>,
@@ -79,9 +101,19 @@ pub(super) struct SegmentBuilder {
 }
 
 impl SegmentBuilder {
-    pub(super) fn starting_after(tip: Option<ArchiveSegmentHeader>, is_compacted: bool, needs_match: bool) -> SegmentBuilder {
+    pub(super) fn starting_after(
+        tip: Option<ArchiveSegmentHeader>,
+        is_compacted: bool,
+        needs_match: bool,
+    ) -> SegmentBuilder {
         let last = tip.map_or(0, |tip| tip.extent.last_revision());
-        SegmentBuilder { previous: tip, last_revision: last, is_compacted, needs_match, ..SegmentBuilder::default() }
+        SegmentBuilder {
+            previous: tip,
+            last_revision: last,
+            is_compacted,
+            needs_match,
+            ..SegmentBuilder::default()
+        }
     }
 
     /// Returns the first revision of the next watch, or `None` for the one after the source's.
@@ -93,12 +125,20 @@ impl SegmentBuilder {
         self.compare_until_ms.is_some()
     }
 
-    /// Handles a newly opened watch. Fails if the source evidently has another history, and records a hole if it has compacted revisions that are not archived.
-    pub(super) fn on_watch_opened(&mut self, now: ClockReading, source: SourceStatus) -> Result<(), DivergenceReason> {
-        // A restored etcd keeps its id. If revisions cannot be compared, the only sign of a restore with a bump is a rise of the revision that is too fast for real writes.
+    /// Handles a newly opened watch. Fails if the source evidently has another history, and records
+    /// a hole if it has compacted revisions that are not archived.
+    pub(super) fn on_watch_opened(
+        &mut self,
+        now: ClockReading,
+        source: SourceStatus,
+    ) -> Result<(), DivergenceReason> {
+        // A restored etcd keeps its id. If revisions cannot be compared, the only sign of a restore
+        // with a bump is a rise of the revision that is too fast for real writes.
         let is_bumped = |previous: ArchiveSegmentHeader| {
-            let unseen_ms = now.wall_ms.abs_diff(previous.extent.complete_until_ms) + PROBE_INTERVAL_MS;
-            !source.has_random_id && source.revision - self.last_revision > unseen_ms * MAX_REVISIONS_PER_MS
+            let unseen_ms =
+                now.wall_ms.abs_diff(previous.extent.complete_until_ms) + PROBE_INTERVAL_MS;
+            !source.has_random_id
+                && source.revision - self.last_revision > unseen_ms * MAX_REVISIONS_PER_MS
         };
 
         let has_hole = match self.previous {
@@ -111,7 +151,8 @@ impl SegmentBuilder {
             None => true,
         };
 
-        let can_compare = !self.is_compacted && self.previous.is_some_and(|header| header.digest.is_some());
+        let can_compare =
+            !self.is_compacted && self.previous.is_some_and(|header| header.digest.is_some());
         self.source = source;
         self.is_compacted = false;
         self.probe_due_ms = 0;
@@ -121,7 +162,8 @@ impl SegmentBuilder {
             return Ok(());
         }
 
-        // Nothing can be compared. The history is still proven for a new timeline, and at revision 1, where every history is empty.
+        // Nothing can be compared. The history is still proven for a new timeline, and at revision
+        // 1, where every history is empty.
         self.end_comparison(self.previous.is_none() || !has_hole && self.last_revision <= 1)?;
 
         // A hole is recorded as a segment without content that spans the missing revisions.
@@ -137,7 +179,8 @@ impl SegmentBuilder {
         Ok(())
     }
 
-    /// Ends the comparison of a new watch with the log. Unless the history `is_proven` to be the same, a new lineage begins.
+    /// Ends the comparison of a new watch with the log. Unless the history `is_proven` to be the
+    /// same, a new lineage begins.
     fn end_comparison(&mut self, is_proven: bool) -> Result<(), DivergenceReason> {
         if self.needs_match {
             return Err("does not show the last archived revision");
@@ -157,7 +200,8 @@ impl SegmentBuilder {
         self.early_probes.clear();
     }
 
-    /// Handles a revision from the watch. `leases` has the TTLs of its leases, and possibly of others. Returns false if the watch has skipped revisions.
+    /// Handles a revision from the watch. `leases` has the TTLs of its leases, and possibly of
+    /// others. Returns false if the watch has skipped revisions.
     pub(super) fn on_revision(
         &mut self,
         arrival: ClockReading,
@@ -184,8 +228,10 @@ impl SegmentBuilder {
                 .leases
                 .extend(ids.into_iter().flatten().filter_map(|id| leases.get_key_value(&id)));
 
-            // A probe that is still waiting saw this revision or a later one, so its response may give an earlier time than the arrival.
-            let received_ms = self.early_probes.front().map_or(u64::MAX, |early| early.0.received_ms);
+            // A probe that is still waiting saw this revision or a later one, so its response may
+            // give an earlier time than the arrival.
+            let received_ms =
+                self.early_probes.front().map_or(u64::MAX, |early| early.0.received_ms);
             let time_ms = arrival.wall_ms.min(received_ms);
             let is_late = revision <= self.source.revision;
 
@@ -200,24 +246,33 @@ impl SegmentBuilder {
     }
 
     /// Handles a probe: the source's revision, read between `sent` and `received`.
-    pub(super) fn on_probe(&mut self, sent: ClockReading, received: ClockReading, revision: u64) -> Result<(), DivergenceReason> {
+    pub(super) fn on_probe(
+        &mut self,
+        sent: ClockReading,
+        received: ClockReading,
+        revision: u64,
+    ) -> Result<(), DivergenceReason> {
         if self.compare_until_ms.is_some_and(|until_ms| sent.mono_ms >= until_ms) {
             self.end_comparison(false)?;
         }
 
         self.early_probes.truncate(MAX_PROBES - 1);
-        let probe = RevisionProbe { revision, sent_ms: sent.wall_ms, received_ms: received.wall_ms };
+        let probe =
+            RevisionProbe { revision, sent_ms: sent.wall_ms, received_ms: received.wall_ms };
         self.early_probes.push_back((probe, sent.mono_ms));
         self.record_reached_probes();
         Ok(())
     }
 
-    /// Moves the probes whose revision the watch has delivered to the open segment, and closes that segment if it is full.
+    /// Moves the probes whose revision the watch has delivered to the open segment, and closes that
+    /// segment if it is full.
     fn record_reached_probes(&mut self) {
         while !self.is_comparing()
-            && let Some((probe, mono_ms)) = self.early_probes.pop_front_if(|early| early.0.revision <= self.last_revision)
+            && let Some((probe, mono_ms)) =
+                self.early_probes.pop_front_if(|early| early.0.revision <= self.last_revision)
         {
-            // Keep only the first and the last of several probes with the same revision, since they imply those in between.
+            // Keep only the first and the last of several probes with the same revision, since they
+            // imply those in between.
             match &mut self.open.probes[..] {
                 [.., first, last]
                     if first.revision == probe.revision
@@ -232,14 +287,16 @@ impl SegmentBuilder {
                 }
             }
 
-            // The segment is due at once if the probe covers one of its changes, or if no probe was stored for a long time.
+            // The segment is due at once if the probe covers one of its changes, or if no probe was
+            // stored for a long time.
             let has_change = probe.revision + self.open.changes.len() as u64 > self.last_revision;
             if has_change || mono_ms >= self.probe_due_ms {
                 self.close_due_ms = Some(0);
                 self.probe_due_ms = mono_ms + PROBE_INTERVAL_MS;
             }
 
-            // The probe counts for the lag once the closed segments are stored, and also the open one if that is due. It replaces an earlier probe that waits for the same segments.
+            // The probe counts for the lag once the closed segments are stored, and also the open
+            // one if that is due. It replaces an earlier probe that waits for the same segments.
             let is_open_due = self.close_due_ms == Some(0);
             let needed = if is_open_due { self.closed_count + 1 } else { self.closed_count };
             let is_full = self.unconfirmed_probes.len() >= MAX_PROBES;
@@ -259,7 +316,9 @@ impl SegmentBuilder {
         header.digest = self.previous.and_then(|previous| previous.digest);
         header.extent.end.revision = self.last_revision + 1;
         header.extent.epoch = self.lineage;
-        header.extent.begin_at(self.previous.map_or(ArchivePosition::default(), |previous| previous.extent.end));
+        header.extent.begin_at(
+            self.previous.map_or(ArchivePosition::default(), |previous| previous.extent.end),
+        );
         header
     }
 

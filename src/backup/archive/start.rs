@@ -1,4 +1,5 @@
-//! Chooses the timeline that an archiver writes. It continues the newest timeline whose history the source cluster has not contradicted, or else begins a new one.
+//! Chooses the timeline that an archiver writes. It continues the newest timeline whose history the
+//! source cluster has not contradicted, or else begins a new one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,12 +13,14 @@ use super::restore_point::RestorePoint;
 /// The retention of a new archive if `--retention` is not set.
 const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
-/// The reason why an archiver ends. Its driver then creates a new one from a fresh [`ArchiverStart`].
+/// The reason why an archiver ends. Its driver then creates a new one from a fresh
+/// [`ArchiverStart`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArchiverEndReason {
     /// The archiver's view of the log is outdated, so the end of the log must be read again.
     Reopen,
-    /// The source cannot resume the watch after this revision. That leaves a hole, unless another archiver has extended the log meanwhile.
+    /// The source cannot resume the watch after this revision. That leaves a hole, unless another
+    /// archiver has extended the log meanwhile.
     Compacted(u64),
     /// The timeline cannot be continued, for this reason.
     LeaveTimeline(String),
@@ -37,14 +40,17 @@ pub struct ArchiverCarryOver {
 pub struct ArchiverStart {
     /// The timeline.
     pub timeline: ArchiveTimeline,
-    /// The error for a corrupt object at the end of the newest timeline, which therefore cannot be continued.
+    /// The error for a corrupt object at the end of the newest timeline, which therefore cannot be
+    /// continued.
     pub corruption: Option<ArchiveError>,
     pub(super) carried: ArchiverCarryOver,
     pub(super) checked: TimelineCheck,
-    /// True if a newer timeline has the same cluster id. The id then does not identify the timeline, so the source must resend its last revision with the same events.
+    /// True if a newer timeline has the same cluster id. The id then does not identify the
+    /// timeline, so the source must resend its last revision with the same events.
     pub(super) needs_match: bool,
     pub(super) uptime_ms: Option<u64>,
-    /// The retention that a new timeline gets if `--retention` is not set: the longest in the archive.
+    /// The retention that a new timeline gets if `--retention` is not set: the longest in the
+    /// archive.
     pub(super) inherited_retention_ms: Option<u64>,
 }
 
@@ -53,11 +59,20 @@ impl ArchiverStart {
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
-    pub fn read(bucket: &Arc<dyn ArchiveBucket>, carried: ArchiverCarryOver) -> Result<ArchiverStart, ArchiveError> {
+    pub fn read(
+        bucket: &Arc<dyn ArchiveBucket>,
+        carried: ArchiverCarryOver,
+    ) -> Result<ArchiverStart, ArchiveError> {
         let is_continuable = |catalog: &TimelineCatalog| {
-            catalog.tip.is_some() && catalog.corrupt_tail.is_none() && !carried.rejected_timelines.contains(&catalog.timeline.number)
+            catalog.tip.is_some()
+                && catalog.corrupt_tail.is_none()
+                && !carried.rejected_timelines.contains(&catalog.timeline.number)
         };
-        let catalogs = TimelineCatalog::read_all(&ArchiveTimeline::all(bucket)?, Some(RestorePoint::LATEST), is_continuable)?;
+        let catalogs = TimelineCatalog::read_all(
+            &ArchiveTimeline::all(bucket)?,
+            Some(RestorePoint::LATEST),
+            is_continuable,
+        )?;
 
         let (timeline, checked, needs_match) = match catalogs.iter().rposition(is_continuable) {
             Some(index) => {
@@ -67,9 +82,15 @@ impl ArchiverStart {
                 (own.timeline.clone(), TimelineCheck::from_catalog(own), needs_match)
             }
             None => {
-                let last =
-                    catalogs.last().map(|catalog| catalog.timeline.number).max(carried.rejected_timelines.last().copied());
-                (ArchiveTimeline::new(bucket, last.unwrap_or(0) + 1), TimelineCheck::default(), false)
+                let last = catalogs
+                    .last()
+                    .map(|catalog| catalog.timeline.number)
+                    .max(carried.rejected_timelines.last().copied());
+                (
+                    ArchiveTimeline::new(bucket, last.unwrap_or(0) + 1),
+                    TimelineCheck::default(),
+                    false,
+                )
             }
         };
 

@@ -1,22 +1,32 @@
 //! Finds the revision that the source cluster had at a given time.
 //!
-//! There are two kinds of evidence. The arrival of a change, or the response to a probe (a linearizable read of the revision), shows that the source had *reached* a revision by then. Only the time at which a probe was sent shows that the source had *not passed* one. The search selects the last revision that was reached by the given time. The result is exact if the next probe saw the same revision.
+//! There are two kinds of evidence. The arrival of a change, or the response to a probe (a
+//! linearizable read of the revision), shows that the source had *reached* a revision by then. Only
+//! the time at which a probe was sent shows that the source had *not passed* one. The search
+//! selects the last revision that was reached by the given time. The result is exact if the next
+//! probe saw the same revision.
 //!
-//! An archiver probes four times a second. If the probes before and after a time differ, the source may have had any revision in between. A restore accepts that silently if the probes are at most 2 s apart, and otherwise warns and names both revisions. It also warns if no probe follows the time.
+//! An archiver probes four times a second. If the probes before and after a time differ, the source
+//! may have had any revision in between. A restore accepts that silently if the probes are at most
+//! 2 s apart, and otherwise warns and names both revisions. It also warns if no probe follows the
+//! time.
 //!
-//! A clock can be wrong, so times need not rise with revisions. Therefore only evidence near the given time counts, and a wrong date affects only the period whose times it recorded.
+//! A clock can be wrong, so times need not rise with revisions. Therefore only evidence near the
+//! given time counts, and a wrong date affects only the period whose times it recorded.
 
-use super::catalog::{TimelineCatalog, RestorableSpan};
-use super::layout::{BaseBackup, ArchiveError, LogObject};
-use super::restore_point::{RestoreWarning, UnrestorableReason, UnrestorablePoint};
+use super::catalog::{RestorableSpan, TimelineCatalog};
+use super::layout::{ArchiveError, BaseBackup, LogObject};
+use super::restore_point::{RestoreWarning, UnrestorablePoint, UnrestorableReason};
 use super::segment::{ArchiveExtent, ArchiveSegment};
 
 /// The maximum uncertainty of a time that is accepted without a warning.
 pub const TOLERANCE_MS: u64 = 2000;
-/// The distance from the requested time within which evidence counts. A running archiver stores a probe at least twice in this period.
+/// The distance from the requested time within which evidence counts. A running archiver stores a
+/// probe at least twice in this period.
 const NEAR_MS: u64 = 60_000;
 
-/// An observation of the source's revision at some time. For a part of the log that was not read yet, it holds the bounds of all observations in that part.
+/// An observation of the source's revision at some time. For a part of the log that was not read
+/// yet, it holds the bounds of all observations in that part.
 struct TimeEvidence {
     /// The lowest and the highest revision that the observations can have.
     revisions: (u64, u64),
@@ -45,7 +55,13 @@ impl TimeEvidence {
     }
 
     fn new(kind: EvidenceKind, revision: u64, epoch: u64, time_ms: u64) -> TimeEvidence {
-        TimeEvidence { revisions: (revision, revision), epoch, from_ms: time_ms, to_ms: time_ms, kind }
+        TimeEvidence {
+            revisions: (revision, revision),
+            epoch,
+            from_ms: time_ms,
+            to_ms: time_ms,
+            kind,
+        }
     }
 
     fn state(&self) -> (u64, u64) {
@@ -62,31 +78,48 @@ struct TimeSearch<'a> {
     loss: Option<(u64, ArchiveError)>,
 }
 
-/// Returns the revision and the epoch that the source had at a time, and a warning if they are not exact.
-pub(super) fn find(catalog: &TimelineCatalog, time_ms: u64) -> Result<(u64, u64, Option<RestoreWarning>), UnrestorablePoint> {
+/// Returns the revision and the epoch that the source had at a time, and a warning if they are not
+/// exact.
+pub(super) fn find(
+    catalog: &TimelineCatalog,
+    time_ms: u64,
+) -> Result<(u64, u64, Option<RestoreWarning>), UnrestorablePoint> {
     let objects = catalog.objects.iter().enumerate().filter(|(_, object)| object.has_full_extent);
-    let objects = objects.map(|(index, object)| TimeEvidence::from_extent(&object.extent, EvidenceKind::Object(index)));
+    let objects = objects.map(|(index, object)| {
+        TimeEvidence::from_extent(&object.extent, EvidenceKind::Object(index))
+    });
     let bases = catalog.bases.iter().filter(|base| !is_bypassed(catalog, base, time_ms));
-    let bases = bases.map(|base| TimeEvidence::new(EvidenceKind::Reached, base.revision, base.epoch, base.time_ms));
+    let bases = bases.map(|base| {
+        TimeEvidence::new(EvidenceKind::Reached, base.revision, base.epoch, base.time_ms)
+    });
     let evidence = objects.chain(bases).collect();
 
     let now_ms = catalog.timeline.bucket.now_ms();
     let mut search = TimeSearch { catalog, time_ms, now_ms, evidence, loss: None };
     search.bisect()?;
 
-    // Read objects and segments on demand, until all decisive evidence consists of real observations.
+    // Read objects and segments on demand, until all decisive evidence consists of real
+    // observations.
     let [nearest, reached, conflict, before, after] = loop {
         let decisive = search.decisive_evidence();
-        let is_unread =
-            |index: &usize| matches!(search.evidence[*index].kind, EvidenceKind::Object(_) | EvidenceKind::Segment(..));
+        let is_unread = |index: &usize| {
+            matches!(
+                search.evidence[*index].kind,
+                EvidenceKind::Object(_) | EvidenceKind::Segment(..)
+            )
+        };
         let Some(index) = decisive.into_iter().flatten().find(is_unread) else {
-            break decisive.map(|index| Some(&search.evidence[index?]).map(|evidence| (evidence.state(), evidence.to_ms)));
+            break decisive.map(|index| {
+                Some(&search.evidence[index?]).map(|evidence| (evidence.state(), evidence.to_ms))
+            });
         };
         let unread = search.evidence.swap_remove(index);
         search.read(unread.kind)?;
     };
 
-    // The result is exact if the next probe saw the same revision. The nearest evidence must also be within the retention: beyond it, pruning may have deleted the evidence that a clock was behind.
+    // The result is exact if the next probe saw the same revision. The nearest evidence must also
+    // be within the retention: beyond it, pruning may have deleted the evidence that a clock was
+    // behind.
     let retention_ms = catalog.tip.and_then(|tip| tip.retention_ms).unwrap_or(u64::MAX);
     let is_exact = reached.zip(after).is_some_and(|(reached, after)| reached.0 == after.0)
         && nearest.is_some_and(|(_, nearest_ms)| time_ms - nearest_ms <= retention_ms.max(NEAR_MS));
@@ -99,15 +132,19 @@ pub(super) fn find(catalog: &TimelineCatalog, time_ms: u64) -> Result<(u64, u64,
         return Err(catalog.error(UnrestorableReason::Ambiguous, [Some(earlier), Some(revision)]));
     }
 
-    let warning =
-        after.map_or(RestoreWarning::NoLaterProbe(catalog.revisions().1), |((revision, _), until_ms)| {
+    let warning = after.map_or(
+        RestoreWarning::NoLaterProbe(catalog.revisions().1),
+        |((revision, _), until_ms)| {
             let is_brief = before.is_some_and(|(_, sent_ms)| until_ms - sent_ms <= TOLERANCE_MS);
             RestoreWarning::BetweenProbes { revision, until_ms, is_brief }
-        });
+        },
+    );
     Ok((revision, epoch, (!is_exact).then_some(warning)))
 }
 
-/// Returns true if no log continues `base`, while the log of another epoch passes through its revision and beyond `time_ms`. Such a base backup is ignored as evidence. This happens if the segment that began its epoch was lost, and a second archiver continued the old epoch.
+/// Returns true if no log continues `base`, while the log of another epoch passes through its
+/// revision and beyond `time_ms`. Such a base backup is ignored as evidence. This happens if the
+/// segment that began its epoch was lost, and a second archiver continued the old epoch.
 fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bool {
     let passes = |RestorableSpan { first, last, .. }: &RestorableSpan| {
         (first.revision..=last.revision).contains(&base.revision)
@@ -119,10 +156,12 @@ fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bo
 }
 
 impl TimeSearch<'_> {
-    /// Reads the segments of format 1 around the requested time. The catalog lacks their times, so this does a binary search, and assumes that the times rise.
+    /// Reads the segments of format 1 around the requested time. The catalog lacks their times, so
+    /// this does a binary search, and assumes that the times rise.
     fn bisect(&mut self) -> Result<(), UnrestorablePoint> {
         let objects = &self.catalog.objects;
-        let mut unknown = Vec::from_iter((0..objects.len()).filter(|index| !objects[*index].has_full_extent));
+        let mut unknown =
+            Vec::from_iter((0..objects.len()).filter(|index| !objects[*index].has_full_extent));
         while !unknown.is_empty() {
             let middle = unknown.len() / 2;
             let count = self.evidence.len();
@@ -148,32 +187,37 @@ impl TimeSearch<'_> {
     fn decisive_evidence(&self) -> [Option<usize>; 5] {
         let time_ms = self.time_ms;
         let all = self.evidence.iter().zip(0..);
-        let reached = all
-            .clone()
-            .filter(|(item, _)| !matches!(item.kind, EvidenceKind::NotPassed) && item.from_ms <= time_ms);
+        let reached = all.clone().filter(|(item, _)| {
+            !matches!(item.kind, EvidenceKind::NotPassed) && item.from_ms <= time_ms
+        });
         let Some(nearest) = reached.clone().max_by_key(|(item, _)| item.to_ms) else {
             return [None; 5];
         };
 
         let near_ms = nearest.0.to_ms.min(time_ms).saturating_sub(NEAR_MS);
-        let last = reached.filter(|(item, _)| item.to_ms >= near_ms).max_by_key(|(item, _)| item.state());
+        let last =
+            reached.filter(|(item, _)| item.to_ms >= near_ms).max_by_key(|(item, _)| item.state());
         let revision = last.map_or(0, |(item, _)| item.revisions.1);
 
         let probes = |from_ms: u64, to_ms: u64| {
-            let probes = all.clone().filter(|(item, _)| !matches!(item.kind, EvidenceKind::Reached));
+            let probes =
+                all.clone().filter(|(item, _)| !matches!(item.kind, EvidenceKind::Reached));
             probes.filter(move |(item, _)| item.to_ms >= from_ms && item.from_ms <= to_ms)
         };
 
-        let before =
-            probes(time_ms.saturating_sub(TOLERANCE_MS), time_ms).max_by_key(|(item, _)| item.to_ms);
+        let before = probes(time_ms.saturating_sub(TOLERANCE_MS), time_ms)
+            .max_by_key(|(item, _)| item.to_ms);
         let after = probes(time_ms, self.now_ms.saturating_add(TOLERANCE_MS));
-        let after =
-            after.filter(|(item, _)| item.revisions.1 >= revision).min_by_key(|(item, _)| item.from_ms);
+        let after = after
+            .filter(|(item, _)| item.revisions.1 >= revision)
+            .min_by_key(|(item, _)| item.from_ms);
 
-        let until_ms = after.map_or(0, |(item, _)| item.from_ms).max(time_ms.saturating_add(NEAR_MS));
+        let until_ms =
+            after.map_or(0, |(item, _)| item.from_ms).max(time_ms.saturating_add(NEAR_MS));
         let later = probes(time_ms.saturating_add(TOLERANCE_MS), until_ms);
-        let conflict =
-            later.filter(|(item, _)| item.revisions.0 < revision).min_by_key(|(item, _)| item.from_ms);
+        let conflict = later
+            .filter(|(item, _)| item.revisions.0 < revision)
+            .min_by_key(|(item, _)| item.from_ms);
 
         [Some(nearest), last, conflict, before, after].map(|chosen| Some(chosen?.1))
     }
@@ -184,10 +228,14 @@ impl TimeSearch<'_> {
         let (extent, read) = match unread {
             EvidenceKind::Object(index) => {
                 let of = |segment: ArchiveSegment| {
-                    TimeEvidence::from_extent(&{ segment.header.extent }, EvidenceKind::Segment(index, segment.into()))
+                    TimeEvidence::from_extent(
+                        &{ segment.header.extent },
+                        EvidenceKind::Segment(index, segment.into()),
+                    )
                 };
                 let add = |all: Vec<ArchiveSegment>| {
-                    // The catalog assumed that this unread segment of format 1 ends where the next one starts. If it ends earlier, an object is missing.
+                    // The catalog assumed that this unread segment of format 1 ends where the next
+                    // one starts. If it ends earlier, an object is missing.
                     let end = all[all.len() - 1].header.extent.end.revision;
                     if end < objects[index].extent.end.revision {
                         self.loss.get_or_insert_with(|| (end, timeline.missing_error(end)));
@@ -196,7 +244,9 @@ impl TimeSearch<'_> {
                 };
                 (objects[index].extent, timeline.read_segments(&objects[index]).map(add))
             }
-            EvidenceKind::Segment(index, segment) => (segment.header.extent, self.add(&objects[index], &segment)),
+            EvidenceKind::Segment(index, segment) => {
+                (segment.header.extent, self.add(&objects[index], &segment))
+            }
             EvidenceKind::Reached | EvidenceKind::NotPassed => return Ok(()),
         };
 
@@ -210,7 +260,8 @@ impl TimeSearch<'_> {
     }
 
     fn add(&mut self, object: &LogObject, segment: &ArchiveSegment) -> Result<(), ArchiveError> {
-        let content = segment.content().map_err(|cause| self.catalog.timeline.decode_error(object, cause))?;
+        let content =
+            segment.content().map_err(|cause| self.catalog.timeline.decode_error(object, cause))?;
         let extent = segment.header.extent;
         let mut add = |kind, revision, time_ms| {
             self.evidence.push(TimeEvidence::new(kind, revision, extent.epoch, time_ms));
@@ -218,7 +269,8 @@ impl TimeSearch<'_> {
 
         let mut next = extent.start.revision;
         for together in content.changes.chunk_by(|one, other| one.time_ms == other.time_ms) {
-            // Format 1 has no probes, so the arrival of a change during a watch counts as the time of its write.
+            // Format 1 has no probes, so the arrival of a change during a watch counts as the time
+            // of its write.
             if segment.header.is_format_1() && !together[0].is_late {
                 add(EvidenceKind::NotPassed, next - 1, together[0].time_ms);
             }

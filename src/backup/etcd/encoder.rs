@@ -5,7 +5,9 @@
 //!                                 └─ merge again ────────> write them
 //! ```
 //!
-//! etcd orders versions by revision, but a view of the store returns the versions from before the compaction by key. So each page of the view is sorted separately, and the sorted runs are merged. That takes eight bytes for each version, and copies no value.
+//! etcd orders versions by revision, but a view of the store returns the versions from before the
+//! compaction by key. So each page of the view is sorted separately, and the sorted runs are
+//! merged. That takes eight bytes for each version, and copies no value.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -17,8 +19,8 @@ use super::bolt::BoltWriter;
 use super::{ETCD_STORAGE_VERSION, LeaseRecord};
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
-use crate::store::{ViewPage, Store, Version, messages};
-use crate::types::{AuthSnapshotPart, RevisionBump, Revision, SnapshotMeta};
+use crate::store::{Store, Version, ViewPage, messages};
+use crate::types::{AuthSnapshotPart, Revision, RevisionBump, SnapshotMeta};
 
 /// All buckets of etcd, in the order of their names.
 const BUCKETS: [&str; 10] = [
@@ -42,7 +44,8 @@ type SmallBucketRecords = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
 /// Versions in the order of their revisions.
 enum SortedRun {
     Stored(Vec<Version>),
-    /// Versions of which some exceed mökv's limits. A [`Version`] takes less memory, but cannot hold those.
+    /// Versions of which some exceed mökv's limits. A [`Version`] takes less memory, but cannot
+    /// hold those.
     Oversized(Vec<KeyValue>),
 }
 
@@ -57,7 +60,9 @@ impl SortedRun {
     fn revision(&self, position: usize) -> Option<Revision> {
         Some(match self {
             SortedRun::Stored(versions) => versions.get(position)?.revision(),
-            SortedRun::Oversized(items) => Revision(items.get(position)?.mod_revision.cast_unsigned()),
+            SortedRun::Oversized(items) => {
+                Revision(items.get(position)?.mod_revision.cast_unsigned())
+            }
         })
     }
 
@@ -69,7 +74,8 @@ impl SortedRun {
     }
 }
 
-/// Collects all pages of a view of the store, and then produces the etcd database in bounded steps. A first pass computes its size, and a second pass writes it.
+/// Collects all pages of a view of the store, and then produces the etcd database in bounded steps.
+/// A first pass computes its size, and a second pass writes it.
 pub(crate) struct EtcdEncoder {
     runs: Vec<SortedRun>,
     /// The next version of each run in this pass: its revision, the run and the position.
@@ -101,8 +107,9 @@ impl EtcdEncoder {
             runs: Vec::new(),
             heads: BinaryHeap::new(),
             last_key: Default::default(),
-            bumped_to: (RevisionBump::compacted_at(meta.revision) == compacted && compacted > Revision(0))
-                .then_some(meta.revision),
+            bumped_to: (RevisionBump::compacted_at(meta.revision) == compacted
+                && compacted > Revision(0))
+            .then_some(meta.revision),
             records: Default::default(),
             bucket: 0,
             writer: BoltWriter::new(None),
@@ -118,7 +125,8 @@ impl EtcdEncoder {
         encoder
     }
 
-    /// Adds a page of the view. The claims of locks are dropped because etcd has none, so there a lock stays until its lease ends.
+    /// Adds a page of the view. The claims of locks are dropped because etcd has none, so there a
+    /// lock stays until its lease ends.
     pub(crate) fn push(&mut self, ViewPage { mut versions, leases, auth, .. }: ViewPage) {
         for lease in leases {
             let record = LeaseRecord { id: lease.id, ttl_s: lease.ttl_s.cast_signed(), left_s: 0 };
@@ -164,7 +172,8 @@ impl EtcdEncoder {
         self.len_bytes
     }
 
-    /// Encodes about `max_bytes` of records. Returns the next bytes of the file, which may be empty, or `None` after the end of the file.
+    /// Encodes about `max_bytes` of records. Returns the next bytes of the file, which may be
+    /// empty, or `None` after the end of the file.
     pub(crate) fn next(&mut self, max_bytes: usize) -> Option<Bytes> {
         let mut bytes = 0;
         while bytes < max_bytes {
@@ -184,10 +193,12 @@ impl EtcdEncoder {
         Some(self.writer.take())
     }
 
-    /// Frees about `max_items` versions or records, so that a large encoder can be dropped in steps. Returns true once nothing is left.
+    /// Frees about `max_items` versions or records, so that a large encoder can be dropped in
+    /// steps. Returns true once nothing is left.
     pub(crate) fn free_some(&mut self, mut max_items: usize) -> bool {
         while max_items > 0 {
-            let record = || self.records.iter_mut().find_map(SmallBucketRecords::pop_last).map(|_| 1);
+            let record =
+                || self.records.iter_mut().find_map(SmallBucketRecords::pop_last).map(|_| 1);
             let Some(freed) = self.runs.pop().map(|run| run.len()).or_else(record) else {
                 return true;
             };
@@ -196,7 +207,8 @@ impl EtcdEncoder {
         false
     }
 
-    /// Ends a pass over all buckets. After the first pass, which only counts, starts the second with the size that is now known.
+    /// Ends a pass over all buckets. After the first pass, which only counts, starts the second
+    /// with the size that is now known.
     fn end_pass(&mut self) {
         let len_bytes = self.writer.finish();
         let is_first_pass = self.len_bytes.is_none();
@@ -233,7 +245,9 @@ impl EtcdEncoder {
         Some(len_bytes)
     }
 
-    /// Writes an empty record at the store's revision if no version has that revision, as `etcdutl` does for a bump. etcd takes its revision from the last record, so it would otherwise start below the bump.
+    /// Writes an empty record at the store's revision if no version has that revision, as `etcdutl`
+    /// does for a bump. etcd takes its revision from the last record, so it would otherwise start
+    /// below the bump.
     fn visit_bump(&mut self) -> Option<usize> {
         let revision = self.bumped_to.filter(|revision| *revision > self.last_key.0)?;
         self.last_key = (revision, 0);
@@ -256,7 +270,8 @@ impl EtcdEncoder {
         Some(len_bytes)
     }
 
-    /// Makes the version at `position` the next one of its run in the merge. In the second pass, a run that is exhausted is freed.
+    /// Makes the version at `position` the next one of its run in the merge. In the second pass, a
+    /// run that is exhausted is freed.
     fn advance(&mut self, run: usize, position: usize) {
         match self.runs[run].revision(position) {
             Some(revision) => self.heads.push(Reverse((revision, run, position))),

@@ -1,6 +1,8 @@
 //! Reads the members and alarms from an etcd database, for a migration in place.
 //!
-//! `mokv migrate freeze` raises the alarm CORRUPT for a member that does not exist. etcd applies no write after that log entry, so every database that has the alarm also has all acknowledged writes.
+//! `mokv migrate freeze` raises the alarm CORRUPT for a member that does not exist. etcd applies no
+//! write after that log entry, so every database that has the alarm also has all acknowledged
+//! writes.
 //!
 //! ```text
 //!  bucket   key                       value

@@ -1,4 +1,5 @@
-//! Finds the last change in a snapshot of etcd, and looks for it in another snapshot. Snapshots of etcd have no cluster id, so this is how two of them are recognized as having the same history.
+//! Finds the last change in a snapshot of etcd, and looks for it in another snapshot. Snapshots of
+//! etcd have no cluster id, so this is how two of them are recognized as having the same history.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -9,7 +10,8 @@ use super::reader::{SECTOR_BYTES, bucket, read_meta, read_revision};
 use crate::backup::error::BackupError;
 use crate::backup::label::BackupLabel;
 
-/// The last record in etcd's bucket `key`, which holds the history. All members of a cluster store the same bytes for it.
+/// The last record in etcd's bucket `key`, which holds the history. All members of a cluster store
+/// the same bytes for it.
 #[derive(Debug)]
 pub(crate) struct EtcdLastChange {
     revision: u64,
@@ -39,7 +41,9 @@ pub(crate) fn label(mut file: impl Read + Seek) -> Result<BackupLabel, BackupErr
     let mut bolt = open(file)?;
     let cursor = bucket(&mut bolt, "key")?;
     let last_change = match bolt.last(cursor)? {
-        Some(record) => Some(EtcdLastChange { revision: read_revision(&record.0, "key")?.0, record }),
+        Some(record) => {
+            Some(EtcdLastChange { revision: read_revision(&record.0, "key")?.0, record })
+        }
         None => None,
     };
 

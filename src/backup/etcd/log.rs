@@ -1,11 +1,15 @@
-//! Reads etcd's write-ahead log, as far as a migration in place needs it: the member's id, and whether the alarm that `mokv migrate freeze` raised still blocks writes.
+//! Reads etcd's write-ahead log, as far as a migration in place needs it: the member's id, and
+//! whether the alarm that `mokv migrate freeze` raised still blocks writes.
 //!
 //! ```text
 //!   file     frames, then zeros
 //!   frame    length u56, 0x80 + padding u8, a `walpb.EtcdWalRecord`, padding to 8 bytes
 //! ```
 //!
-//! etcd commits its database up to 100 ms after it applies an entry. So a database may still have the alarm although etcd has cleared it and acknowledged writes since. A majority of the members then has the clearing entry in their logs. No keys are taken from the log, so its checksums are not verified.
+//! etcd commits its database up to 100 ms after it applies an entry. So a database may still have
+//! the alarm although etcd has cleared it and acknowledged writes since. A majority of the members
+//! then has the clearing entry in their logs. No keys are taken from the log, so its checksums are
+//! not verified.
 
 use std::io::{self, Read};
 
@@ -18,7 +22,8 @@ use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 
 /// The maximum size of a record. etcd limits a request to 1.5 MiB by default.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
-/// The size of a disk sector. A torn write leaves whole sectors of zeros, which distinguishes it from corruption.
+/// The size of a disk sector. A torn write leaves whole sectors of zeros, which distinguishes it
+/// from corruption.
 const SECTOR_BYTES: usize = 512;
 
 /// The kinds of records.
@@ -37,7 +42,8 @@ pub struct EtcdLog {
     state: EtcdHardState,
     /// The index of the last snapshot.
     snapshot_index: u64,
-    /// The index of the first entry after `applied_index` that clears the freeze alarm. It is reset if the alarm was raised again and committed with no write in between.
+    /// The index of the first entry after `applied_index` that clears the freeze alarm. It is reset
+    /// if the alarm was raised again and committed with no write in between.
     cleared_at: Option<u64>,
     /// The index of the entry that raised the alarm again, with no write since `cleared_at`.
     raised_again_at: Option<u64>,
@@ -74,7 +80,8 @@ struct EtcdLogEntry {
     data: Bytes,
 }
 
-/// The part of `etcdserverpb.InternalRaftRequest` that matters here: requests that change an alarm, and the writes that the alarm blocks.
+/// The part of `etcdserverpb.InternalRaftRequest` that matters here: requests that change an alarm,
+/// and the writes that the alarm blocks.
 #[derive(Message)]
 struct EtcdRaftRequest {
     #[prost(oneof = "EtcdRequestKind", tags = "4, 5, 6, 7, 8, 9, 10")]
@@ -109,7 +116,9 @@ impl EtcdLog {
     /// Reads the next file.
     ///
     /// # Errors
-    /// When the file cannot be read. Corruption is not an error, but [`keeps_freeze`](Self::keeps_freeze) and [`is_restored`](Self::is_restored) return false afterwards.
+    /// When the file cannot be read. Corruption is not an error, but
+    /// [`keeps_freeze`](Self::keeps_freeze) and [`is_restored`](Self::is_restored) return false
+    /// afterwards.
     pub fn read(&mut self, mut file: impl Read) -> io::Result<()> {
         // Only the last file may end with a torn write.
         self.is_corrupt |= self.is_torn;
@@ -122,7 +131,8 @@ impl EtcdLog {
                 result => result?,
             }
 
-            // Zeros follow the last frame. The low 56 bits are the length, and the next 3 bits the padding.
+            // Zeros follow the last frame. The low 56 bits are the length, and the next 3 bits the
+            // padding.
             let frame @ 1.. = u64::from_le_bytes(header) else { break };
             let len_bytes = frame << 8 >> 8;
             let padding = frame >> 56 & 7;
@@ -146,16 +156,20 @@ impl EtcdLog {
         Ok(())
     }
 
-    /// Returns true if the log has only what `etcdutl snapshot restore` writes: a snapshot at term 1. The database is then unchanged since the restore, because etcd writes nothing to it before a leader is elected in a later term.
+    /// Returns true if the log has only what `etcdutl snapshot restore` writes: a snapshot at
+    /// term 1. The database is then unchanged since the restore, because etcd writes nothing to it
+    /// before a leader is elected in a later term.
     #[must_use]
     pub fn is_restored(&self) -> bool {
         self.state.term == 1 && self.snapshot_index > 0 && !self.is_corrupt && !self.is_torn
     }
 
-    /// Returns true if the database has all writes of this log, and the log does not clear its freeze alarm.
+    /// Returns true if the database has all writes of this log, and the log does not clear its
+    /// freeze alarm.
     #[must_use]
     pub fn keeps_freeze(&self) -> bool {
-        // If the log has a snapshot beyond the database, that snapshot from the leader may be about to replace the database.
+        // If the log has a snapshot beyond the database, that snapshot from the leader may be about
+        // to replace the database.
         self.cleared_at.is_none() && self.snapshot_index <= self.applied_index && !self.is_corrupt
     }
 
@@ -169,7 +183,9 @@ impl EtcdLog {
             _ => {}
         }
 
-        // etcd 3.4 stores its consistent index only together with a write, so the entries after that index may clear an earlier freeze. That is harmless once a new freeze is committed with no write in between.
+        // etcd 3.4 stores its consistent index only together with a write, so the entries after
+        // that index may clear an earlier freeze. That is harmless once a new freeze is committed
+        // with no write in between.
         if self.raised_again_at.take_if(|index| *index <= self.state.commit).is_some() {
             self.cleared_at = None;
         }
@@ -200,12 +216,15 @@ impl EtcdLog {
                 }
             }
             Some(EtcdRequestKind::Alarm(_)) | None => {}
-            Some(_) => self.has_writes |= self.cleared_at.is_some() && self.raised_again_at.is_none(),
+            Some(_) => {
+                self.has_writes |= self.cleared_at.is_some() && self.raised_again_at.is_none()
+            }
         }
     }
 }
 
-/// Returns true if `bytes`, which begin at `offset` in the file, are all zeros within at least one disk sector.
+/// Returns true if `bytes`, which begin at `offset` in the file, are all zeros within at least one
+/// disk sector.
 fn has_empty_sector(bytes: &[u8], offset: usize) -> bool {
     let (first, rest) = bytes.split_at(bytes.len().min(SECTOR_BYTES - offset % SECTOR_BYTES));
     rest.chunks(SECTOR_BYTES).chain([first]).any(|part| part.iter().all(|byte| *byte == 0))

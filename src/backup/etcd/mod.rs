@@ -14,21 +14,23 @@
 //! ```
 
 pub(crate) mod bolt;
-mod last_change;
 mod encoder;
 mod frozen;
+mod last_change;
 mod log;
 mod reader;
 
-pub(crate) use last_change::{EtcdLastChange, label};
 pub(crate) use encoder::EtcdEncoder;
 pub use frozen::{FREEZE_MEMBER_ID, StoredCluster, StoredMember};
+pub(crate) use last_change::{EtcdLastChange, label};
 pub use log::EtcdLog;
 pub(crate) use reader::{EtcdMetadata, EtcdSnapshotReader, inspect};
 
-/// The version of etcd whose API mökv reports. etcd's Go client rejects a cluster that is two releases older than the client.
+/// The version of etcd whose API mökv reports. etcd's Go client rejects a cluster that is two
+/// releases older than the client.
 pub const ETCD_VERSION: &str = "3.7.0";
-/// The storage version that is written into snapshots for etcd. etcd rejects a snapshot whose version is newer than its own.
+/// The storage version that is written into snapshots for etcd. etcd rejects a snapshot whose
+/// version is newer than its own.
 pub const ETCD_STORAGE_VERSION: &str = "3.6.0";
 
 /// A lease, as etcd stores it.
@@ -38,7 +40,8 @@ struct LeaseRecord {
     id: i64,
     #[prost(int64, tag = "2")]
     ttl_s: i64,
-    /// The time that was left at the last checkpoint, or 0. Without checkpoints, etcd never resets it.
+    /// The time that was left at the last checkpoint, or 0. Without checkpoints, etcd never resets
+    /// it.
     #[prost(int64, tag = "3")]
     left_s: i64,
 }

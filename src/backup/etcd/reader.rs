@@ -1,6 +1,8 @@
 //! Converts a snapshot of etcd 3.4 to 3.7 to the parts of a backup.
 //!
-//! etcd's bucket `key` holds the history in the order of revisions. It may still contain versions that an unfinished compaction was to remove, and versions beyond mökv's limits. The reader passes those on, and the restore plan decides what to do with them.
+//! etcd's bucket `key` holds the history in the order of revisions. It may still contain versions
+//! that an unfinished compaction was to remove, and versions beyond mökv's limits. The reader
+//! passes those on, and the restore plan decides what to do with them.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -9,21 +11,25 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 
 use super::LeaseRecord;
-use super::bolt::{BoltReader, BoltCursor};
+use super::bolt::{BoltCursor, BoltReader};
 use crate::backup::error::BackupError;
 use crate::backup::limits::OversizedKeys;
 use crate::backup::source::{
-    EtcdContents, BackupInspection, BackupFormat, LEASES_PER_PART, CHUNK_BYTES, PartReader, ProgressFn,
+    BackupFormat, BackupInspection, CHUNK_BYTES, EtcdContents, LEASES_PER_PART, PartReader,
+    ProgressFn,
 };
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::AuthStore;
-use crate::types::{AuthSnapshotPart, ClusterId, Lease, MAX_BUMPED_REVISION, AuthRole, SnapshotMeta, AuthUser};
+use crate::types::{
+    AuthRole, AuthSnapshotPart, AuthUser, ClusterId, Lease, MAX_BUMPED_REVISION, SnapshotMeta,
+};
 
 /// The newest version of etcd, as major and minor, whose files can be read.
 const NEWEST_ETCD_VERSION: (u32, u32) = (3, 7);
-/// The size of an etcd database is always a multiple of this, so a remainder indicates an appended SHA-256.
+/// The size of an etcd database is always a multiple of this, so a remainder indicates an appended
+/// SHA-256.
 pub(super) const SECTOR_BYTES: u64 = 512;
 
 /// Everything that is known about an etcd file before its history is read.
@@ -53,19 +59,22 @@ impl EtcdCompaction {
         self.scheduled.max(self.finished)
     }
 
-    /// Returns true if the compaction that belongs to a revision bump has not run yet. `etcdutl` schedules it, and etcd runs it at its next start.
+    /// Returns true if the compaction that belongs to a revision bump has not run yet. `etcdutl`
+    /// schedules it, and etcd runs it at its next start.
     pub(crate) fn is_bump_pending(self, bumped_to: Option<u64>) -> bool {
         bumped_to == Some(self.scheduled) && self.finished != self.scheduled
     }
 }
 
-/// Reads an etcd file as a sequence of snapshot parts. The header part is blank, because the restore plan fills it in.
+/// Reads an etcd file as a sequence of snapshot parts. The header part is blank, because the
+/// restore plan fills it in.
 pub(crate) struct EtcdSnapshotReader<R> {
     bolt: BoltReader<R>,
     bytes: u64,
     revision: u64,
     bumped_to: Option<u64>,
-    /// The header, auth and lease parts, which precede the keys, and how many of them this pass has returned.
+    /// The header, auth and lease parts, which precede the keys, and how many of them this pass has
+    /// returned.
     leading_parts: (Vec<SnapshotPart>, usize),
     /// The position in the history. `None` before the first pass, and once the footer was returned.
     history: Option<HistoryCursor>,
@@ -81,7 +90,8 @@ struct HistoryCursor {
 }
 
 impl<R: Read + Seek> EtcdSnapshotReader<R> {
-    /// Reads everything except the history, using at most `max_memory_bytes`. With `skips_hash`, a missing or wrong SHA-256 is only a warning.
+    /// Reads everything except the history, using at most `max_memory_bytes`. With `skips_hash`, a
+    /// missing or wrong SHA-256 is only a warning.
     pub(crate) fn open(
         mut file: R,
         skips_hash: bool,
@@ -116,14 +126,24 @@ impl<R: Read + Seek> EtcdSnapshotReader<R> {
 
         let cluster = ClusterId(0);
         let meta = SnapshotMeta::default();
-        let mut leading_parts = vec![SnapshotPart::Header { cluster, meta, compacted: None, keys: 0 }];
+        let mut leading_parts =
+            vec![SnapshotPart::Header { cluster, meta, compacted: None, keys: 0 }];
         leading_parts.extend(auth.into_iter().map(SnapshotPart::Auth));
-        leading_parts.extend(leases.chunks(LEASES_PER_PART).map(|part| SnapshotPart::Leases(part.to_vec())));
+        leading_parts
+            .extend(leases.chunks(LEASES_PER_PART).map(|part| SnapshotPart::Leases(part.to_vec())));
 
-        // A compaction may have removed the last change, so the revision is at least the compacted one.
+        // A compaction may have removed the last change, so the revision is at least the compacted
+        // one.
         let revision = compaction.revision().max(1);
         Ok((
-            EtcdSnapshotReader { bolt, bytes, revision, bumped_to: None, leading_parts: (leading_parts, 0), history: None },
+            EtcdSnapshotReader {
+                bolt,
+                bytes,
+                revision,
+                bumped_to: None,
+                leading_parts: (leading_parts, 0),
+                history: None,
+            },
             metadata,
         ))
     }
@@ -133,7 +153,8 @@ impl<R: Read + Seek> EtcdSnapshotReader<R> {
         self.revision
     }
 
-    /// Returns the revision of the last revision bump in the file. It is only valid after a complete pass.
+    /// Returns the revision of the last revision bump in the file. It is only valid after a
+    /// complete pass.
     pub(crate) fn bumped_to(&self) -> Option<u64> {
         self.bumped_to
     }
@@ -182,11 +203,15 @@ impl HistoryCursor {
     }
 
     /// Returns the next change. A delete has version 0.
-    fn next(&mut self, bolt: &mut BoltReader<impl Read + Seek>) -> Result<Option<KeyValue>, BackupError> {
+    fn next(
+        &mut self,
+        bolt: &mut BoltReader<impl Read + Seek>,
+    ) -> Result<Option<KeyValue>, BackupError> {
         let (revision, is_delete, value) = loop {
             let Some((at, value)) = bolt.next(&mut self.cursor)? else { return Ok(None) };
             let (revision, is_delete) = read_revision(&at, "key")?;
-            // A restore bumps the revision by writing an empty record as the first of a new revision. That record is not a change.
+            // A restore bumps the revision by writing an empty record as the first of a new
+            // revision. That record is not a change.
             let is_bump = value.is_empty() && !is_delete && revision > self.revision;
             self.revision = revision;
             if !is_bump {
@@ -231,7 +256,8 @@ pub(crate) fn inspect(mut file: impl Read + Seek) -> Result<BackupInspection, Ba
     Ok(BackupInspection { revision, compacted, kind: BackupFormat::Etcd, oversized })
 }
 
-/// Opens a bbolt bucket. A missing one is an error, because etcd creates all of them at its first start.
+/// Opens a bbolt bucket. A missing one is an error, because etcd creates all of them at its first
+/// start.
 pub(super) fn bucket(
     bolt: &mut BoltReader<impl Read + Seek>,
     name: &'static str,
@@ -266,7 +292,9 @@ fn check_hash(
 }
 
 /// Reads the bucket `meta`: checks etcd's storage version, and returns the state of the compaction.
-pub(super) fn read_meta(bolt: &mut BoltReader<impl Read + Seek>) -> Result<EtcdCompaction, BackupError> {
+pub(super) fn read_meta(
+    bolt: &mut BoltReader<impl Read + Seek>,
+) -> Result<EtcdCompaction, BackupError> {
     let mut cursor = bucket(bolt, "meta")?;
     let mut compaction = EtcdCompaction::default();
     while let Some((key, value)) = bolt.next(&mut cursor)? {
@@ -295,7 +323,10 @@ pub(super) fn read_meta(bolt: &mut BoltReader<impl Read + Seek>) -> Result<EtcdC
 }
 
 /// Parses a key of etcd's history. Returns its revision, and whether it marks a delete.
-pub(super) fn read_revision(mut bytes: &[u8], bucket: &'static str) -> Result<(u64, bool), BackupError> {
+pub(super) fn read_revision(
+    mut bytes: &[u8],
+    bucket: &'static str,
+) -> Result<(u64, bool), BackupError> {
     let is_delete = match (bytes.get(8), bytes.get(17..)) {
         (Some(b'_'), Some(mark @ (b"" | b"t"))) => !mark.is_empty(),
         _ => return Err(BackupError::InvalidRecord(bucket)),
@@ -309,14 +340,19 @@ pub(super) fn read_revision(mut bytes: &[u8], bucket: &'static str) -> Result<(u
     }
 }
 
-/// Returns the leases, sorted by id. As after a restart of etcd, each gets its whole TTL again, or what was left at its last checkpoint.
-fn read_leases(bolt: &mut BoltReader<impl Read + Seek>, max_bytes: usize) -> Result<Vec<Lease>, BackupError> {
+/// Returns the leases, sorted by id. As after a restart of etcd, each gets its whole TTL again, or
+/// what was left at its last checkpoint.
+fn read_leases(
+    bolt: &mut BoltReader<impl Read + Seek>,
+    max_bytes: usize,
+) -> Result<Vec<Lease>, BackupError> {
     let mut cursor = bucket(bolt, "lease")?;
     let mut leases = Vec::new();
     while let Some((key, value)) = bolt.next(&mut cursor)? {
         let record = LeaseRecord::decode(value).ok();
         let record = record.filter(|lease| lease.id != 0 && key[..] == lease.id.to_be_bytes());
-        let LeaseRecord { id, ttl_s, left_s } = record.ok_or(BackupError::InvalidRecord("lease"))?;
+        let LeaseRecord { id, ttl_s, left_s } =
+            record.ok_or(BackupError::InvalidRecord("lease"))?;
         if size_of_val(&leases[..]) > max_bytes {
             return Err(BackupError::beyond_memory("leases", max_bytes));
         }
@@ -358,7 +394,8 @@ fn read_auth(
         Err(cause) => metadata.auth_limit_error.insert(cause),
     };
 
-    // mökv cannot hold these users and roles, so a restore into mökv is rejected later. They are passed on unchanged for a conversion to a file for etcd.
+    // mökv cannot hold these users and roles, so a restore into mökv is rejected later. They are
+    // passed on unchanged for a conversion to a file for etcd.
     let mut part = AuthSnapshotPart { is_enabled, revision, ..AuthSnapshotPart::default() };
     let invalid =
         |_| BackupError::Limit(format!("{cause}; change this in etcd, and save a new snapshot"));

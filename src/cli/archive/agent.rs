@@ -1,4 +1,5 @@
-//! Sends the HTTP requests of `object_store` through ureq, so that the program needs no second HTTP client.
+//! Sends the HTTP requests of `object_store` through ureq, so that the program needs no second HTTP
+//! client.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -12,10 +13,10 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 
-use super::responses;
 use super::clock::mono_ms;
-use super::retry::{MAX_OUTAGE, BucketAttemptResult, BucketRetryState};
 use super::proxy::ProxySelector;
+use super::responses;
+use super::retry::{BucketAttemptResult, BucketRetryState, MAX_OUTAGE};
 use crate::backup::archive::RemoteClock;
 use crate::cli::exit::warning;
 use crate::cli::quoting::display_name;
@@ -33,7 +34,8 @@ const BUCKET_HEADERS: [&str; 2] = ["x-amz-date", "x-ms-version"];
 
 /// Returns the read timeout for the response to a request with this query string.
 pub(super) type ReadTimeoutFn = fn(query: &str, is_archiver: bool) -> Duration;
-/// Builds the error message from the status and body with which a credential service rejected a request.
+/// Builds the error message from the status and body with which a credential service rejected a
+/// request.
 pub(super) type TokenErrorFn = fn(StatusCode, &str) -> String;
 
 /// The reason why a command opens a bucket.
@@ -92,12 +94,15 @@ impl BucketAgent {
         self
     }
 
-    /// Sends a request. For a reading command, retries it during an outage, which the short backoff of `object_store` would not cover.
+    /// Sends a request. For a reading command, retries it during an outage, which the short backoff
+    /// of `object_store` would not cover.
     fn send(&self, request: &Request<Bytes>) -> Result<HttpResponse, HttpError> {
         loop {
             let (outcome, result) = self.attempt(request);
             let pause = match self.purpose {
-                BucketPurpose::Read => self.retry.lock().expect("no panic").record_attempt(outcome, mono_ms()),
+                BucketPurpose::Read => {
+                    self.retry.lock().expect("no panic").record_attempt(outcome, mono_ms())
+                }
                 BucketPurpose::Archive | BucketPurpose::Monitor => None,
             };
             let Some(pause) = pause else { return result.map(|response| response.map(Into::into)) };
@@ -114,24 +119,35 @@ impl BucketAgent {
         }
     }
 
-    /// Sends a request once, and classifies the outcome. Turns a response into an error if `object_store` would misinterpret it.
-    fn attempt(&self, request: &Request<Bytes>) -> (BucketAttemptResult, Result<Response<Vec<u8>>, HttpError>) {
-        // Every request of an archive is safe to retry, so most failures get the kind `Request`, which `object_store` retries.
+    /// Sends a request once, and classifies the outcome. Turns a response into an error if
+    /// `object_store` would misinterpret it.
+    fn attempt(
+        &self,
+        request: &Request<Bytes>,
+    ) -> (BucketAttemptResult, Result<Response<Vec<u8>>, HttpError>) {
+        // Every request of an archive is safe to retry, so most failures get the kind `Request`,
+        // which `object_store` retries.
         let failure = |kind, text: String| {
-            let route = self.proxies.describe(request.uri()).map(|proxy| format!(" (through {proxy})"));
+            let route =
+                self.proxies.describe(request.uri()).map(|proxy| format!(" (through {proxy})"));
             Err(HttpError::new(kind, io::Error::other(text + &route.unwrap_or_default())))
         };
 
         let response = match self.exchange(request) {
             Ok(response) => response,
-            // Hide ureq's message: it contains the query string, which may have a SAS token or the token of a role.
+            // Hide ureq's message: it contains the query string, which may have a SAS token or the
+            // token of a role.
             Err(ureq::Error::BadUri(_)) => {
                 let error = failure(HttpErrorKind::InvalidRequest, "invalid URL".to_owned());
                 return (BucketAttemptResult::OtherServer, error);
             }
             Err(error) => {
                 let is_stall = matches!(error, ureq::Error::Timeout(step) if !is_connecting(step));
-                let outcome = if is_stall { BucketAttemptResult::Stalled } else { BucketAttemptResult::Unreachable };
+                let outcome = if is_stall {
+                    BucketAttemptResult::Stalled
+                } else {
+                    BucketAttemptResult::Unreachable
+                };
                 return (outcome, failure(HttpErrorKind::Request, error.to_string()));
             }
         };
@@ -172,7 +188,8 @@ impl BucketAgent {
         let response = match head.method {
             http::Method::PUT | http::Method::POST => self.run(head, &body[..]),
             _ => {
-                // ureq would expect a body if this header were set. Removing it keeps the signature valid, because Azure signs a length of 0 like a missing one.
+                // ureq would expect a body if this header were set. Removing it keeps the signature
+                // valid, because Azure signs a length of 0 like a missing one.
                 head.headers.remove(http::header::CONTENT_LENGTH);
                 self.run(head, ())
             }

@@ -1,7 +1,7 @@
 //! Opens a container of Azure Blob Storage.
 //!
-//! The codes and times are from "Azure Blob Storage error codes" and "Setting timeouts for Blob service
-//! operations" in the reference of its REST API.
+//! The codes and times are from "Azure Blob Storage error codes" and "Setting timeouts for Blob
+//! service operations" in the reference of its REST API.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -13,10 +13,11 @@ use object_store::azure::{
 };
 
 use super::agent::{BucketAgent, STALL_TIMEOUT};
-use super::responses::element;
 use super::remote::{BucketProvider, SharedObjectStore, check_endpoint, settings, status_and_code};
+use super::responses::element;
 
-/// The operations that may send nothing for longer than `STALL_TIMEOUT`, with Azure's time limit for each in seconds.
+/// The operations that may send nothing for longer than `STALL_TIMEOUT`, with Azure's time limit
+/// for each in seconds.
 const SLOW_OPERATIONS: [(&str, u64); 3] =
     [("comp=list", 30), ("comp=blocklist", 60), ("comp=batch", 120)];
 /// The extra time for Azure's response to arrive after an operation has reached its time limit.
@@ -39,7 +40,11 @@ pub(super) const AZURE: BucketProvider = BucketProvider {
     read_timeout,
 };
 
-fn open(container: &str, agent: BucketAgent, retry: RetryConfig) -> Result<SharedObjectStore, String> {
+fn open(
+    container: &str,
+    agent: BucketAgent,
+    retry: RetryConfig,
+) -> Result<SharedObjectStore, String> {
     let builder = configure(settings(key_of)?)?;
     let agent = agent.bypassing(builder.get_config_value(&Key::MsiEndpoint));
     let builder =
@@ -57,12 +62,14 @@ fn key_of(variable: &str) -> Option<Key> {
     }
 }
 
-/// Checks the settings, and chooses the kind of credentials. Without an explicit choice, `object_store` would fall back on the metadata service.
+/// Checks the settings, and chooses the kind of credentials. Without an explicit choice,
+/// `object_store` would fall back on the metadata service.
 fn configure(settings: Vec<(Key, String)>) -> Result<MicrosoftAzureBuilder, String> {
     let mut builder = MicrosoftAzureBuilder::new();
     for (key, value) in settings {
         check(key, &value)?;
-        // The Azure portal and AKS end these URLs with a slash, and `object_store` would append a second one.
+        // The Azure portal and AKS end these URLs with a slash, and `object_store` would append a
+        // second one.
         let is_url = matches!(key, Key::Endpoint | Key::AuthorityHost);
         builder =
             builder.with_config(key, if is_url { value.trim_end_matches('/') } else { &value });
@@ -107,7 +114,9 @@ fn check(key: Key, value: &str) -> Result<(), String> {
     }
 }
 
-/// Converts an error response of Azure to an `io::Error`. The error code decides, because Azure uses one status for many causes. Only a missing blob may become `NotFound`, and only an existing one `AlreadyExists`, since an archiver acts on both.
+/// Converts an error response of Azure to an `io::Error`. The error code decides, because Azure
+/// uses one status for many causes. Only a missing blob may become `NotFound`, and only an existing
+/// one `AlreadyExists`, since an archiver acts on both.
 fn response_error(status: http::StatusCode, body: &str) -> io::Error {
     let code = element(body, "Code").unwrap_or_default();
     let detail = element(body, "AuthenticationErrorDetail").unwrap_or_default();

@@ -18,12 +18,15 @@ use crate::server::private;
 
 /// The name prefix of a temporary file, which is renamed once it is completely written.
 const TEMP_FILE_PREFIX: &str = ".mokv-part-";
-/// The time without a write after which a temporary file is assumed to be left over from a killed archiver.
+/// The time without a write after which a temporary file is assumed to be left over from a killed
+/// archiver.
 const TEMP_FILE_LIFETIME: Duration = Duration::from_hours(1);
 
 pub(super) struct DirectoryBucket {
     root: PathBuf,
-    /// True once this process has created or found the archive's marker file. If that file then disappears, the volume was probably unmounted, and objects must not be written to the empty mount point.
+    /// True once this process has created or found the archive's marker file. If that file then
+    /// disappears, the volume was probably unmounted, and objects must not be written to the empty
+    /// mount point.
     is_marked: AtomicBool,
 }
 
@@ -46,10 +49,14 @@ impl DirectoryBucket {
     /// Creates the directory if it is missing, and removes abandoned temporary files.
     pub(super) fn prepare(&self) -> io::Result<()> {
         private::dir_builder().recursive(true).create(&self.root)?;
-        // Skip the sync if the parent cannot be opened: a directory may be writable but not readable.
+        // Skip the sync if the parent cannot be opened: a directory may be writable but not
+        // readable.
         File::open(directory_of(&self.root)).map_or(Ok(()), |dir| dir.sync_all())?;
         for entry in fs::read_dir(&self.root)?.flatten() {
-            let age = entry.metadata().and_then(|metadata| metadata.modified()).map(|modified| modified.elapsed());
+            let age = entry
+                .metadata()
+                .and_then(|metadata| metadata.modified())
+                .map(|modified| modified.elapsed());
             if entry.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX)
                 && age.is_ok_and(|age| age.is_ok_and(|age| age > TEMP_FILE_LIFETIME))
             {
@@ -59,7 +66,8 @@ impl DirectoryBucket {
         Ok(())
     }
 
-    /// Turns `NotFound` into another error if the whole archive is gone, for example because it is no longer mounted. Only a missing object may be reported as `NotFound`.
+    /// Turns `NotFound` into another error if the whole archive is gone, for example because it is
+    /// no longer mounted. Only a missing object may be reported as `NotFound`.
     fn classify_error(&self, error: io::Error) -> io::Error {
         match error.kind() {
             ErrorKind::NotFound => self.check_root_exists().err().unwrap_or(error),
@@ -67,7 +75,8 @@ impl DirectoryBucket {
         }
     }
 
-    /// Writes `content` to a synced temporary file, and creates the folders in `name`, but never the root. Returns the file and its size.
+    /// Writes `content` to a synced temporary file, and creates the folders in `name`, but never
+    /// the root. Returns the file and its size.
     fn stage(&self, name: &str, content: &mut dyn Read) -> io::Result<(NamedTempFile, u64)> {
         self.check_root_exists()?;
         let part = tempfile::Builder::new().prefix(TEMP_FILE_PREFIX).tempfile_in(&self.root);
@@ -103,7 +112,9 @@ impl ArchiveBucket for DirectoryBucket {
     }
 
     fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
-        let entries = match fs::read_dir(self.root.join(folder)).map_err(|error| self.classify_error(error)) {
+        let entries = match fs::read_dir(self.root.join(folder))
+            .map_err(|error| self.classify_error(error))
+        {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             entries => entries?,
         };
@@ -135,7 +146,8 @@ impl ArchiveBucket for DirectoryBucket {
 
     fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool> {
         let path = self.root.join(name);
-        // Check for the file before writing anything, so that an archiver can start on a full volume.
+        // Check for the file before writing anything, so that an archiver can start on a full
+        // volume.
         let is_new = !path.exists()
             && match self.stage(name, &mut &bytes[..])?.0.persist_noclobber(&path) {
                 Err(failed) if failed.error.kind() == ErrorKind::AlreadyExists => false,
@@ -144,7 +156,8 @@ impl ArchiveBucket for DirectoryBucket {
 
         self.is_marked.fetch_or(name == MARKER, Ordering::Relaxed);
 
-        // Sync even if the file existed, because the process that created it may have died before its own sync.
+        // Sync even if the file existed, because the process that created it may have died before
+        // its own sync.
         sync_parent(&path).map(|()| is_new)
     }
 
@@ -156,8 +169,9 @@ impl ArchiveBucket for DirectoryBucket {
     }
 
     fn delete(&self, names: &[String]) -> io::Result<()> {
-        let remove =
-            |name| fs::remove_file(self.root.join(name)).map_err(|error| self.classify_error(error));
+        let remove = |name| {
+            fs::remove_file(self.root.join(name)).map_err(|error| self.classify_error(error))
+        };
         names.iter().try_for_each(|name| match remove(name) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,

@@ -1,4 +1,6 @@
-//! Holds the location of an archive for use in suggested commands, and rejects a new directory whose name looks like a mistyped URL or an unexpanded variable. An archive in such a directory would look healthy, but be lost together with the archiver's machine.
+//! Holds the location of an archive for use in suggested commands, and rejects a new directory
+//! whose name looks like a mistyped URL or an unexpanded variable. An archive in such a directory
+//! would look healthy, but be lost together with the archiver's machine.
 
 use std::path::{Path, PathBuf};
 
@@ -8,12 +10,14 @@ use crate::cli::quoting::SuggestedCommand;
 
 /// The forms of a location, for messages.
 pub(super) const FORMS: &str = "s3://BUCKET/PATH, az://CONTAINER/PATH or a directory";
-/// The schemes and prefixes of storage addresses. A new directory that begins with one is probably a mistyped URL.
+/// The schemes and prefixes of storage addresses. A new directory that begins with one is probably
+/// a mistyped URL.
 const SCHEMES: [&str; 13] = [
     "s3", "s3a", "s3n", "gs", "gcs", "az", "azure", "abfs", "abfss", "arn", "http", "https", "file",
 ];
 
-/// A URL without credentials, or an absolute path. It names the same archive in any working directory.
+/// A URL without credentials, or an absolute path. It names the same archive in any working
+/// directory.
 pub(crate) struct ArchiveLocation(pub(super) PathBuf);
 
 impl ArchiveLocation {
@@ -25,7 +29,8 @@ impl ArchiveLocation {
 
 /// Checks the path of an archive before it is created. An existing directory may have any name.
 pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
-    let missing = path.ancestors().take_while(|ancestor| !ancestor.exists()).filter_map(Path::file_name);
+    let missing =
+        path.ancestors().take_while(|ancestor| !ancestor.exists()).filter_map(Path::file_name);
     let missing = Vec::from_iter(missing.map(|name| name.to_string_lossy()));
     let problem = if missing.iter().any(|name| is_unexpanded(name)) {
         "has an unexpanded variable, a placeholder or quotes"
@@ -44,7 +49,8 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
     ))
 }
 
-/// Returns true if a path begins with `USER:PASSWORD@`, and not with an existing directory. The `@` may come after a slash, because a secret key can contain slashes.
+/// Returns true if a path begins with `USER:PASSWORD@`, and not with an existing directory. The `@`
+/// may come after a slash, because a secret key can contain slashes.
 pub(super) fn has_password(path: &Path) -> bool {
     let text = path.to_string_lossy();
     let first = text.split('/').next().unwrap_or_default();
@@ -52,7 +58,8 @@ pub(super) fn has_password(path: &Path) -> bool {
     has_both && !Path::new(first).exists()
 }
 
-/// Returns true if a name looks like a variable or a placeholder that was not expanded, or begins with a quote.
+/// Returns true if a name looks like a variable or a placeholder that was not expanded, or begins
+/// with a quote.
 pub(super) fn is_unexpanded(name: &str) -> bool {
     let begins_variable = |c: char| c.is_ascii_alphabetic() || "{(_".contains(c);
     let is_within = |(first, last)| name.starts_with(first) && name.ends_with(last);

@@ -6,7 +6,8 @@ use indicatif::HumanBytes;
 
 use super::location::ArchiveLocation;
 use crate::backup::archive::{
-    TimelineCatalog, RestoreWarning, RestorePoint, ArchiverNotice, ExpiredTimeline, ResolvedPoint, PruneOutcome, ArchiveReader, UnrestorableReason, UnrestorablePoint, TOLERANCE_MS,
+    ArchiveReader, ArchiverNotice, ExpiredTimeline, PruneOutcome, ResolvedPoint, RestorePoint,
+    RestoreWarning, TOLERANCE_MS, TimelineCatalog, UnrestorablePoint, UnrestorableReason,
 };
 use crate::cli::input::point_in_time::format_local_time;
 use crate::cli::quoting::SuggestedCommand;
@@ -38,7 +39,10 @@ pub(super) fn clock_skew_warning(bucket_ms: u64, local_ms: u64) -> Option<String
 }
 
 /// Returns a warning if `chosen` was preferred to a timeline that overlaps it.
-pub(crate) fn outlasted_warning(reader: &ArchiveReader, chosen: &TimelineCatalog) -> Option<String> {
+pub(crate) fn outlasted_warning(
+    reader: &ArchiveReader,
+    chosen: &TimelineCatalog,
+) -> Option<String> {
     let other = reader.outlasted(chosen)?.timeline.number;
     let chosen = chosen.timeline.number;
     Some(format!(
@@ -47,7 +51,8 @@ pub(crate) fn outlasted_warning(reader: &ArchiveReader, chosen: &TimelineCatalog
     ))
 }
 
-/// Returns the message that explains why reading `chosen` needs `--timeline`, if its source was rolled back.
+/// Returns the message that explains why reading `chosen` needs `--timeline`, if its source was
+/// rolled back.
 pub(crate) fn rollback_warning(reader: &ArchiveReader, chosen: &TimelineCatalog) -> Option<String> {
     let pre_rollback = reader.pre_rollback_timeline(chosen)?;
     let earlier = pre_rollback.timeline.number;
@@ -61,7 +66,8 @@ pub(crate) fn rollback_warning(reader: &ArchiveReader, chosen: &TimelineCatalog)
     ))
 }
 
-/// Returns the lines that report which revision a restore point has selected, and a warning if that may not be the requested state.
+/// Returns the lines that report which revision a restore point has selected, and a warning if that
+/// may not be the requested state.
 pub(super) fn describe_point(
     archive: &ArchiveLocation,
     at: Option<RestorePoint>,
@@ -147,7 +153,8 @@ pub(super) fn unrestorable_message(
             );
         }
         UnrestorableReason::RolledBack => {
-            let problem = reader.catalog(timeline).and_then(|chosen| rollback_warning(reader, chosen));
+            let problem =
+                reader.catalog(timeline).and_then(|chosen| rollback_warning(reader, chosen));
             let problem = problem.expect("the refusal is from this listing");
             return format!(
                 "{problem}; `{}` lists the timelines",
@@ -158,10 +165,14 @@ pub(super) fn unrestorable_message(
         UnrestorableReason::Ambiguous => {
             format!("{requested} occurs twice, because a clock was set back; give a revision")
         }
-        UnrestorableReason::Unreachable => format!("{requested} is after a hole that no base follows"),
+        UnrestorableReason::Unreachable => {
+            format!("{requested} is after a hole that no base follows")
+        }
         UnrestorableReason::UnconfirmedReconnect => format!("{requested} is {UNCONFIRMED}"),
         UnrestorableReason::SourceReplaced => {
-            format!("{requested} is after a seam at which the source was replaced, and no base has it")
+            format!(
+                "{requested} is after a seam at which the source was replaced, and no base has it"
+            )
         }
         UnrestorableReason::Hole => format!("{requested} is in a hole"),
         UnrestorableReason::After => format!("{requested} is after the end of the archive"),
@@ -169,8 +180,13 @@ pub(super) fn unrestorable_message(
     };
 
     let nearest = nearest.into_iter().flatten().map(|revision| {
-        match reader.catalog(timeline).map(|catalog| catalog.locate(Some(RestorePoint::Revision(revision)))) {
-            Some(Ok(point)) => format!("revision {revision} ({})", format_local_time(point.time_ms)),
+        match reader
+            .catalog(timeline)
+            .map(|catalog| catalog.locate(Some(RestorePoint::Revision(revision))))
+        {
+            Some(Ok(point)) => {
+                format!("revision {revision} ({})", format_local_time(point.time_ms))
+            }
             _ => format!("revision {revision}"),
         }
     });
@@ -192,7 +208,14 @@ pub(super) fn unrestorable_message(
 }
 
 pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {
-    let PruneOutcome { timeline, retention_ms, object_count: objects, bytes, oldest_kept: kept, .. } = *pruned;
+    let PruneOutcome {
+        timeline,
+        retention_ms,
+        object_count: objects,
+        bytes,
+        oldest_kept: kept,
+        ..
+    } = *pruned;
     let Some(retention) = retention_ms.map(duration) else {
         return format!(
             "timeline {timeline} stores no retention, so it is not pruned; give --retention to its \
@@ -201,7 +224,11 @@ pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {
     };
     let verb = if is_dry_run { "would delete" } else { "deleted" };
     let rest = kept.map_or("no base is left".to_owned(), |base| {
-        format!("the oldest base left is revision {} of {}", base.revision, format_local_time(base.time_ms))
+        format!(
+            "the oldest base left is revision {} of {}",
+            base.revision,
+            format_local_time(base.time_ms)
+        )
     });
     let size = HumanBytes(bytes);
     format!(
@@ -215,7 +242,10 @@ pub(crate) fn delete_command(archive: &ArchiveLocation, timeline: u32) -> Sugges
 }
 
 /// Returns the warning for an expired timeline, which only the operator can delete.
-pub(crate) fn expired_timeline(archive: &ArchiveLocation, expired_timeline: &ExpiredTimeline) -> String {
+pub(crate) fn expired_timeline(
+    archive: &ArchiveLocation,
+    expired_timeline: &ExpiredTimeline,
+) -> String {
     let ExpiredTimeline { timeline, retention_ms, ended_ms, bytes, has_base } = *expired_timeline;
     let advice = match has_base {
         true => "it may be the only backup of its cluster; if it is not needed, delete it",

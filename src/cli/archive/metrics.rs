@@ -15,7 +15,8 @@ use crate::backup::archive::ExpiredTimeline;
 
 pub(super) struct ArchiverMetrics {
     registry: Registry,
-    /// The monotonic time from which the lag is measured. This gauge is not exported; each scrape computes `lag` from it.
+    /// The monotonic time from which the lag is measured. This gauge is not exported; each scrape
+    /// computes `lag` from it.
     pub(super) lag_from_ms: IntGauge,
     lag: Gauge,
     pub(super) revision: IntGauge,
@@ -23,7 +24,8 @@ pub(super) struct ArchiverMetrics {
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
     pub(super) without_retention: IntGauge,
-    /// The expired timelines that the last pruning found. Each scrape copies their sizes to `expired_bytes`.
+    /// The expired timelines that the last pruning found. Each scrape copies their sizes to
+    /// `expired_bytes`.
     expired: Mutex<Vec<ExpiredTimeline>>,
     expired_bytes: IntGaugeVec,
     pub(super) holes: IntCounter,
@@ -111,7 +113,8 @@ impl ArchiverMetrics {
     fn measure_expired(&self) {
         let series = |timeline: i64| self.expired_bytes.with_label_values(&[timeline.to_string()]);
 
-        // The reset removes the series of deleted timelines. The current timeline always has a series with 0, so that the metric is never absent.
+        // The reset removes the series of deleted timelines. The current timeline always has a
+        // series with 0, so that the metric is never absent.
         self.expired_bytes.reset();
         series(self.timeline.get()).set(0);
 
@@ -127,7 +130,8 @@ impl ArchiverMetrics {
         self.registry.gather()
     }
 
-    /// Serves the metrics on a separate thread, so that the reported lag keeps growing if the archiver hangs.
+    /// Serves the metrics on a separate thread, so that the reported lag keeps growing if the
+    /// archiver hangs.
     pub(super) fn serve(self: Arc<Self>, addr: SocketAddr) -> io::Result<()> {
         crate::server::serve_metrics(addr, move || {
             TextEncoder::new().encode_to_string(&self.gather())

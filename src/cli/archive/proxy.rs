@@ -1,4 +1,5 @@
-//! Chooses the web proxy for each request to a bucket, from the environment variables that curl reads.
+//! Chooses the web proxy for each request to a bucket, from the environment variables that curl
+//! reads.
 //!
 //! Unlike in curl, `HTTP_PROXY` is the last fallback for both schemes.
 
@@ -11,7 +12,8 @@ use ureq::{Proxy, ProxyProtocol};
 
 use crate::cli::exit::warning;
 
-/// The proxy variables in the order of their precedence, and whether each also applies to `http` URLs. For `http` URLs, `http_proxy` takes precedence over all others.
+/// The proxy variables in the order of their precedence, and whether each also applies to `http`
+/// URLs. For `http` URLs, `http_proxy` takes precedence over all others.
 const VARIABLES: [(&str, bool); 6] = [
     ("https_proxy", false),
     ("HTTPS_PROXY", false),
@@ -20,14 +22,16 @@ const VARIABLES: [(&str, bool); 6] = [
     ("http_proxy", true),
     ("HTTP_PROXY", true),
 ];
-/// The address ranges of cloud metadata services, which are never proxied. A proxy would see their tokens, or return the credentials of its own machine.
+/// The address ranges of cloud metadata services, which are never proxied. A proxy would see their
+/// tokens, or return the credentials of its own machine.
 const METADATA_RANGES: [&str; 3] = ["169.254.0.0/16", "fe80::/10", "fd00:ec2::/32"];
 
 #[derive(Clone, Debug)]
 pub(super) struct ProxySelector {
     http: Option<Proxy>,
     https: Option<Proxy>,
-    /// Decides whether `no_proxy` exempts a URL. The proxy that is configured in this matcher is only a placeholder.
+    /// Decides whether `no_proxy` exempts a URL. The proxy that is configured in this matcher is
+    /// only a placeholder.
     matcher: Arc<Matcher>,
     /// The hosts and ports of the configured credential services, which are never proxied.
     services: Vec<Authority>,
@@ -82,7 +86,8 @@ impl ProxySelector {
     }
 }
 
-/// Parses the URL of a web proxy. Rejects a URL with an `@` after the host, because an unescaped character in the password would then make a part of the password be used as the host.
+/// Parses the URL of a web proxy. Rejects a URL with an `@` after the host, because an unescaped
+/// character in the password would then make a part of the password be used as the host.
 fn web_proxy(url: &str) -> Option<Proxy> {
     let proxy = Proxy::new(url).ok()?;
     let is_web = matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
@@ -90,7 +95,8 @@ fn web_proxy(url: &str) -> Option<Proxy> {
     if is_web && is_whole { tunnel(&proxy) } else { None }
 }
 
-/// Makes the proxy use `CONNECT` for `http` URLs too. A proxy that forwards plain requests could serve stale responses from its cache.
+/// Makes the proxy use `CONNECT` for `http` URLs too. A proxy that forwards plain requests could
+/// serve stale responses from its cache.
 fn tunnel(proxy: &Proxy) -> Option<Proxy> {
     let mut tunnel = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
     if let Some(username) = proxy.username() {
@@ -109,7 +115,8 @@ mod tests {
     /// Returns the host of the proxy for a URL, or `direct`. Sends nothing.
     fn route(variables: &str, url: &str) -> String {
         let pairs = || variables.split(';').filter_map(|pair| pair.split_once('='));
-        let proxies = ProxySelector::new(|name| Some(pairs().find(|pair| pair.0 == name)?.1.to_owned()));
+        let proxies =
+            ProxySelector::new(|name| Some(pairs().find(|pair| pair.0 == name)?.1.to_owned()));
         proxies.choose(&url.parse().expect(url)).as_ref().map_or("direct", Proxy::host).to_owned()
     }
 
@@ -137,7 +144,8 @@ mod tests {
             ("http://user:12/34@a:3128", None),
             ("http://user:p@ss#word@a:3128", None),
         ] {
-            let proxies = ProxySelector::new(|name| (name == "https_proxy").then(|| url.to_owned()));
+            let proxies =
+                ProxySelector::new(|name| (name == "https_proxy").then(|| url.to_owned()));
             let name = proxies.describe(&Uri::from_static("https://bucket.test"));
             assert_eq!(name.as_deref(), expected, "{url}");
         }

@@ -10,15 +10,16 @@ use mokv_client::mvccpb;
 
 use super::agent::BucketPurpose;
 use super::directory::DirectoryBucket;
-use super::location::{FORMS, ArchiveLocation};
+use super::location::{ArchiveLocation, FORMS};
 use super::remote::{BucketProvider, RemoteBucket};
 use super::spool::temporary_file;
 use super::{azure, messages, s3};
 use crate::backup::archive::{
-    ArchiveBucket, TimelineCatalog, ArchiveReaderHost, KeyValue, MARKER, RestorePoint, ResolvedPoint, ArchiveReader, UnrestorableReason, UnrestorablePoint, ArchiveTimeline,
+    ArchiveBucket, ArchiveReader, ArchiveReaderHost, ArchiveTimeline, KeyValue, MARKER,
+    ResolvedPoint, RestorePoint, TimelineCatalog, UnrestorablePoint, UnrestorableReason,
     marked_format, marker,
 };
-use crate::backup::{VerifiedBackup, ProgressFn};
+use crate::backup::{ProgressFn, VerifiedBackup};
 use crate::cli::exit::{CliError, failed, note, usage, warning};
 use crate::cli::file::absolute;
 use crate::cli::input::{point_in_time, values};
@@ -69,7 +70,8 @@ impl ArchiveHandle {
         Ok(archive)
     }
 
-    /// Opens or creates an archive for writing. Checks that the bucket supports conditional writes, which keep two archivers from overwriting each other.
+    /// Opens or creates an archive for writing. Checks that the bucket supports conditional writes,
+    /// which keep two archivers from overwriting each other.
     pub(super) fn prepare(location: &Path) -> Result<ArchiveHandle, CliError> {
         let archive = ArchiveHandle::connect(location, BucketPurpose::Archive)?;
         archive.has_marker()?;
@@ -86,7 +88,8 @@ impl ArchiveHandle {
         Ok(archive)
     }
 
-    /// Parses a location, and sets up the client for its bucket or directory. For an archiver, also creates a missing directory.
+    /// Parses a location, and sets up the client for its bucket or directory. For an archiver, also
+    /// creates a missing directory.
     fn connect(location: &Path, purpose: BucketPurpose) -> Result<ArchiveHandle, CliError> {
         let creates = purpose == BucketPurpose::Archive;
         let usage = |why: &str| usage!("{why}; write {FORMS}");
@@ -107,8 +110,10 @@ impl ArchiveHandle {
                 let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
                 // These errors omit the URL, because it may contain a secret key.
                 if rest.contains(['@', '?']) {
-                    let why =
-                        format!("keys and options belong in the {}* variables", provider.variable_prefix);
+                    let why = format!(
+                        "keys and options belong in the {}* variables",
+                        provider.variable_prefix
+                    );
                     return Err(usage(&why));
                 } else if bucket.is_empty() || !bucket.chars().all(is_valid) {
                     return Err(usage(&format!("the name of the {} is invalid", provider.noun)));
@@ -120,7 +125,8 @@ impl ArchiveHandle {
                 let bucket = bucket.map_err(|why| usage!("{name}: {why}"))?;
                 let archive = ArchiveHandle { name, location, bucket: Arc::new(bucket) };
 
-                let is_unexpanded_path = creates && prefix.split('/').any(super::location::is_unexpanded);
+                let is_unexpanded_path =
+                    creates && prefix.split('/').any(super::location::is_unexpanded);
                 if is_unexpanded_path && !archive.has_marker()? {
                     return Err(usage("the path has an unexpanded variable or a placeholder"));
                 }
@@ -129,7 +135,10 @@ impl ArchiveHandle {
             Some((scheme, _)) => {
                 let hint =
                     "a server's address belongs in AWS_ENDPOINT_URL or AZURE_STORAGE_ENDPOINT";
-                return Err(usage(&format!("{}:// is not supported, and {hint}", display_name(scheme))));
+                return Err(usage(&format!(
+                    "{}:// is not supported, and {hint}",
+                    display_name(scheme)
+                )));
             }
         };
 
@@ -151,15 +160,20 @@ impl ArchiveHandle {
         Ok(archive)
     }
 
-    /// Warns if the bucket's clock differs from the local one. The bucket's clock is only known after its first response.
+    /// Warns if the bucket's clock differs from the local one. The bucket's clock is only known
+    /// after its first response.
     fn compare_clocks(&self) {
-        if let Some(warning) = messages::clock_skew_warning(self.bucket.now_ms(), point_in_time::now_ms()) {
+        if let Some(warning) =
+            messages::clock_skew_warning(self.bucket.now_ms(), point_in_time::now_ms())
+        {
             warning!("{warning}");
         }
     }
 
     fn has_marker(&self) -> Result<bool, CliError> {
-        marked_format(&*self.bucket).map(|format| format.is_some()).map_err(|error| self.failed(error))
+        marked_format(&*self.bucket)
+            .map(|format| format.is_some())
+            .map_err(|error| self.failed(error))
     }
 
     /// Returns an error that names the archive.
@@ -169,7 +183,8 @@ impl ArchiveHandle {
 
     /// Returns all timelines, oldest first, or only the one with the given number.
     pub(crate) fn timelines(&self, number: Option<u32>) -> Result<Vec<ArchiveTimeline>, CliError> {
-        let mut timelines = ArchiveTimeline::all(&self.bucket).map_err(|error| self.failed(error))?;
+        let mut timelines =
+            ArchiveTimeline::all(&self.bucket).map_err(|error| self.failed(error))?;
         timelines.retain(|timeline| number.is_none_or(|number| number == timeline.number));
         match number.filter(|_| timelines.is_empty()) {
             Some(number) => Err(self.failed(format!(
@@ -180,7 +195,8 @@ impl ArchiveHandle {
         }
     }
 
-    /// Lists all timelines, or only the given one. With `since`, the listing may omit what only earlier restore points need.
+    /// Lists all timelines, or only the given one. With `since`, the listing may omit what only
+    /// earlier restore points need.
     pub(crate) fn list(
         &self,
         timeline: Option<u32>,
@@ -192,7 +208,9 @@ impl ArchiveHandle {
         Ok(ArchiveListing { archive: self, reader: reader.map_err(|error| self.failed(error))? })
     }
 
-    /// Lists as much as is needed to read the state at a restore point, or the latest state. Unless `timeline` is given, the listing rejects a timeline whose source was rolled back. `trusts_reconnects` is the value of `--cross-seams`.
+    /// Lists as much as is needed to read the state at a restore point, or the latest state. Unless
+    /// `timeline` is given, the listing rejects a timeline whose source was rolled back.
+    /// `trusts_reconnects` is the value of `--cross-seams`.
     pub(crate) fn list_for_state(
         &self,
         timeline: Option<u32>,
@@ -200,7 +218,11 @@ impl ArchiveHandle {
         trusts_reconnects: bool,
     ) -> Result<ArchiveListing<'_>, CliError> {
         let mut listing = self.list(timeline, at.or(Some(RestorePoint::LATEST)))?;
-        listing.reader.catalogs.iter_mut().for_each(|catalog| catalog.trusts_reconnects = trusts_reconnects);
+        listing
+            .reader
+            .catalogs
+            .iter_mut()
+            .for_each(|catalog| catalog.trusts_reconnects = trusts_reconnects);
         Ok(listing)
     }
 }
@@ -224,18 +246,22 @@ impl ArchiveReaderHost for LocalHost {
     }
 }
 
-/// The listing of an archive, with methods that turn the reader's results into messages and errors for the user.
+/// The listing of an archive, with methods that turn the reader's results into messages and errors
+/// for the user.
 pub(crate) struct ArchiveListing<'a> {
     pub(crate) archive: &'a ArchiveHandle,
     pub(crate) reader: ArchiveReader,
 }
 
 impl ArchiveListing<'_> {
-    /// Returns the timeline for a restore point, or else the newest one. Prints its number to stderr if there are several.
+    /// Returns the timeline for a restore point, or else the newest one. Prints its number to
+    /// stderr if there are several.
     pub(crate) fn choose(&self, at: Option<RestorePoint>) -> Result<&TimelineCatalog, CliError> {
         let empty = || self.archive.failed("the archive is empty");
         let catalog = self.reader.choose(at).ok_or_else(empty)?;
-        self.reader.check_not_rolled_back(catalog).map_err(|error| self.unrestorable_error(at, error))?;
+        self.reader
+            .check_not_rolled_back(catalog)
+            .map_err(|error| self.unrestorable_error(at, error))?;
         if self.reader.catalogs.len() > 1 {
             let number = catalog.timeline.number;
             note!("this is timeline {number}; --timeline takes another");
@@ -243,25 +269,41 @@ impl ArchiveListing<'_> {
         Ok(catalog)
     }
 
-    /// Resolves a restore point for reading keys, and prints the result to stderr. `None` selects the latest state. A revision before the log may be served from the history of the next base backup.
+    /// Resolves a restore point for reading keys, and prints the result to stderr. `None` selects
+    /// the latest state. A revision before the log may be served from the history of the next base
+    /// backup.
     pub(crate) fn locate(&self, at: Option<RestorePoint>) -> Result<ResolvedPoint, CliError> {
         let found = self.reader.locate(at);
-        let point = found
-            .or_else(|error| self.in_next_base(at, &error).ok_or_else(|| self.unrestorable_error(at, error)))?;
+        let point = found.or_else(|error| {
+            self.in_next_base(at, &error).ok_or_else(|| self.unrestorable_error(at, error))
+        })?;
         self.report_point(at, &point);
         Ok(point)
     }
 
-    /// Resolves a restore point for a restore. Unlike [`locate`](Self::locate), it does not fall back on the history of a later base backup.
-    pub(crate) fn locate_exactly(&self, at: Option<RestorePoint>) -> Result<ResolvedPoint, CliError> {
+    /// Resolves a restore point for a restore. Unlike [`locate`](Self::locate), it does not fall
+    /// back on the history of a later base backup.
+    pub(crate) fn locate_exactly(
+        &self,
+        at: Option<RestorePoint>,
+    ) -> Result<ResolvedPoint, CliError> {
         let point = self.reader.locate(at).map_err(|error| self.unrestorable_error(at, error))?;
         self.report_point(at, &point);
         Ok(point)
     }
 
-    /// Looks for a revision that the log lacks in the history of the next base backup. This case is common after a restore, when programs write before the archiver is running again.
-    fn in_next_base(&self, at: Option<RestorePoint>, error: &UnrestorablePoint) -> Option<ResolvedPoint> {
-        let (RestorePoint::Revision(revision), UnrestorableReason::Before | UnrestorableReason::Hole) = (at?, &error.reason) else {
+    /// Looks for a revision that the log lacks in the history of the next base backup. This case is
+    /// common after a restore, when programs write before the archiver is running again.
+    fn in_next_base(
+        &self,
+        at: Option<RestorePoint>,
+        error: &UnrestorablePoint,
+    ) -> Option<ResolvedPoint> {
+        let (
+            RestorePoint::Revision(revision),
+            UnrestorableReason::Before | UnrestorableReason::Hole,
+        ) = (at?, &error.reason)
+        else {
             return None;
         };
         let catalog = self.reader.catalog(error.timeline)?;
@@ -275,7 +317,8 @@ impl ArchiveListing<'_> {
 
     fn report_point(&self, at: Option<RestorePoint>, point: &ResolvedPoint) {
         let timelines = self.reader.catalogs.len();
-        let (lines, restore_warning) = messages::describe_point(&self.archive.location, at, point, timelines);
+        let (lines, restore_warning) =
+            messages::describe_point(&self.archive.location, at, point, timelines);
         lines.iter().for_each(|line| note!("{line}"));
 
         let outlasted = messages::outlasted_warning(&self.reader, self.catalog(point));
@@ -289,14 +332,24 @@ impl ArchiveListing<'_> {
     /// Returns the state at a point, with its history, and prints its warnings.
     pub(crate) fn backup(&self, point: &ResolvedPoint) -> Result<VerifiedBackup, CliError> {
         let backup = self.catalog(point).backup(point, &LocalHost);
-        let backup =
-            backup.map_err(|error| self.unrestorable_error(Some(RestorePoint::Revision(point.revision)), error))?;
+        let backup = backup.map_err(|error| {
+            self.unrestorable_error(Some(RestorePoint::Revision(point.revision)), error)
+        })?;
         backup.warnings.iter().for_each(|warning| warning!("{warning}"));
         Ok(backup)
     }
 
-    pub(crate) fn unrestorable_error(&self, at: Option<RestorePoint>, error: UnrestorablePoint) -> CliError {
-        self.archive.failed(messages::unrestorable_message(&self.archive.location, &self.reader, at, error))
+    pub(crate) fn unrestorable_error(
+        &self,
+        at: Option<RestorePoint>,
+        error: UnrestorablePoint,
+    ) -> CliError {
+        self.archive.failed(messages::unrestorable_message(
+            &self.archive.location,
+            &self.reader,
+            at,
+            error,
+        ))
     }
 }
 

@@ -1,6 +1,9 @@
-//! Stores the objects of an archive in a cloud bucket. The parts that differ between providers are in `s3` and `azure`.
+//! Stores the objects of an archive in a cloud bucket. The parts that differ between providers are
+//! in `s3` and `azure`.
 //!
-//! `object_store` signs the requests, and renews the credentials of roles. Error messages include only the status and the error code, because the body of an error response can echo the request's credentials.
+//! `object_store` signs the requests, and renews the credentials of roles. Error messages include
+//! only the status and the error code, because the body of an error response can echo the request's
+//! credentials.
 
 use std::error::Error;
 use std::io::{self, ErrorKind, Read};
@@ -17,7 +20,9 @@ use object_store::{
 };
 use tokio::runtime::Handle;
 
-use super::agent::{BucketAgent, MAX_REQUESTS, BucketPurpose, ReadTimeoutFn, STALL_TIMEOUT, TokenErrorFn};
+use super::agent::{
+    BucketAgent, BucketPurpose, MAX_REQUESTS, ReadTimeoutFn, STALL_TIMEOUT, TokenErrorFn,
+};
 use super::clock::mono_ms;
 use crate::backup::archive::{ArchiveBucket, ClockReading, RemoteClock};
 use crate::cli::input::point_in_time::now_ms;
@@ -35,7 +40,8 @@ pub(super) struct BucketProvider {
     pub(super) noun: &'static str,
     /// The prefix of the provider's environment variables.
     pub(super) variable_prefix: &'static str,
-    /// Builds the client for a bucket, with the endpoint and credentials from the environment. Sends no request.
+    /// Builds the client for a bucket, with the endpoint and credentials from the environment.
+    /// Sends no request.
     pub(super) open: fn(&str, BucketAgent, RetryConfig) -> Result<SharedObjectStore, String>,
     /// Returns the error for the status and the body of a response.
     pub(super) response_error: fn(http::StatusCode, &str) -> io::Error,
@@ -47,7 +53,8 @@ pub(super) struct RemoteBucket {
     provider: &'static BucketProvider,
     store: SharedObjectStore,
     prefix: Path,
-    /// A tokio runtime on a dedicated thread. Requests run there, so the methods can block on any thread.
+    /// A tokio runtime on a dedicated thread. Requests run there, so the methods can block on any
+    /// thread.
     runtime: Handle,
     clock: Arc<Mutex<RemoteClock>>,
 }
@@ -64,8 +71,12 @@ impl RemoteBucket {
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..Default::default() };
         let retry = RetryConfig { backoff, max_retries: 4, retry_timeout: STALL_TIMEOUT };
         let clock = Arc::default();
-        let agent =
-            BucketAgent::new(provider.read_timeout, provider.token_error, purpose, Arc::clone(&clock))?;
+        let agent = BucketAgent::new(
+            provider.read_timeout,
+            provider.token_error,
+            purpose,
+            Arc::clone(&clock),
+        )?;
         let store = (provider.open)(bucket, agent, retry)?;
 
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -92,7 +103,9 @@ impl RemoteBucket {
         let (sender, result) = mpsc::channel();
         self.runtime.spawn(async move { drop(sender.send(request.await)) });
         let provider = self.provider;
-        move || result.recv().map_err(io::Error::other)?.map_err(|error| to_io_error(provider, &error))
+        move || {
+            result.recv().map_err(io::Error::other)?.map_err(|error| to_io_error(provider, &error))
+        }
     }
 
     fn begin_read(
@@ -123,7 +136,8 @@ impl RemoteBucket {
     }
 }
 
-/// Returns the settings from the environment variables. `key_of` maps each name, in lower case, to its setting.
+/// Returns the settings from the environment variables. `key_of` maps each name, in lower case, to
+/// its setting.
 pub(super) fn settings<K>(key_of: impl Fn(&str) -> Option<K>) -> Result<Vec<(K, String)>, String> {
     let mut settings = Vec::new();
     for (name, value) in std::env::vars_os() {
@@ -142,7 +156,8 @@ pub(super) fn settings<K>(key_of: impl Fn(&str) -> Option<K>) -> Result<Vec<(K, 
     Ok(settings)
 }
 
-/// Rejects an endpoint that is not an HTTP URL, or that may contain a password, which error messages would expose.
+/// Rejects an endpoint that is not an HTTP URL, or that may contain a password, which error
+/// messages would expose.
 pub(super) fn check_endpoint(variable: &str, endpoint: &str) -> Result<(), String> {
     let uri = endpoint.parse::<http::Uri>().ok().filter(|_| !endpoint.contains(['@', '?']));
     match uri.as_ref().and_then(http::Uri::scheme_str) {
@@ -151,7 +166,8 @@ pub(super) fn check_endpoint(variable: &str, endpoint: &str) -> Result<(), Strin
     }
 }
 
-/// Formats the status and the leading alphanumeric word of `code`. The rest is cut off, since it comes from the server.
+/// Formats the status and the leading alphanumeric word of `code`. The rest is cut off, since it
+/// comes from the server.
 pub(super) fn status_and_code(status: http::StatusCode, code: &str) -> String {
     let code = String::from_iter(code.chars().take_while(char::is_ascii_alphanumeric).take(64));
     format!("{status} {code}").trim_end().to_owned()
@@ -165,7 +181,9 @@ fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
 fn to_io_error(provider: &BucketProvider, error: &object_store::Error) -> io::Error {
     let causes = || std::iter::successors(Some::<&dyn Error>(error), |cause| (*cause).source());
     let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());
-    let Some((status, request)) = request.and_then(|retry_error| Some((retry_error.status()?, retry_error))) else {
+    let Some((status, request)) =
+        request.and_then(|retry_error| Some((retry_error.status()?, retry_error)))
+    else {
         let cause = causes().last().map_or_default(ToString::to_string);
         return io::Error::other(format!("the request failed: {}", display_name(&cause)));
     };
@@ -174,11 +192,16 @@ fn to_io_error(provider: &BucketProvider, error: &object_store::Error) -> io::Er
 
 impl ArchiveBucket for RemoteBucket {
     fn now_ms(&self) -> u64 {
-        self.clock.lock().expect("no panic").wall_ms(ClockReading { wall_ms: now_ms(), mono_ms: mono_ms() })
+        self.clock
+            .lock()
+            .expect("no panic")
+            .wall_ms(ClockReading { wall_ms: now_ms(), mono_ms: mono_ms() })
     }
 
     fn folders(&self) -> io::Result<Vec<String>> {
-        let list = |store: SharedObjectStore, path| async move { store.list_with_delimiter(Some(&path)).await };
+        let list = |store: SharedObjectStore, path| async move {
+            store.list_with_delimiter(Some(&path)).await
+        };
         let folders = self.begin("", list)()?.common_prefixes;
         Ok(folders.iter().filter_map(|folder| folder.filename().map(str::to_owned)).collect())
     }

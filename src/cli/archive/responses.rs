@@ -1,17 +1,22 @@
-//! Distinguishes the responses of a bucket from those of another server, such as a proxy's error page.
+//! Distinguishes the responses of a bucket from those of another server, such as a proxy's error
+//! page.
 //!
-//! `object_store` treats any XML or HTML as an empty listing, and any 404 as a missing object. Without these checks, a restore would end early, and `mokv archive verify` would report intact objects as missing or corrupt.
+//! `object_store` treats any XML or HTML as an empty listing, and any 404 as a missing object.
+//! Without these checks, a restore would end early, and `mokv archive verify` would report intact
+//! objects as missing or corrupt.
 
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{Method, Request, Response, StatusCode};
 
 /// Amazon S3, Azure and most servers with their APIs put one of these headers into each response.
 const REQUEST_IDS: [&str; 2] = ["x-amz-request-id", "x-ms-request-id"];
-/// For S3 and for Azure: the query parameter that requests a listing, and the root element of the XML response.
+/// For S3 and for Azure: the query parameter that requests a listing, and the root element of the
+/// XML response.
 const LISTINGS: [(&str, &str); 2] =
     [("list-type=2", "ListBucketResult"), ("comp=list", "EnumerationResults")];
 
-/// The possible first bytes of an archive's objects: the marker object, a segment or pack, and a gzipped base backup.
+/// The possible first bytes of an archive's objects: the marker object, a segment or pack, and a
+/// gzipped base backup.
 const OBJECT_STARTS: [&[u8]; 3] = [b"mokv", b"MOKV", b"\x1f\x8b"];
 
 /// Returns true if `response` comes from the bucket, and is a complete response to `request`.
@@ -24,7 +29,9 @@ pub(super) fn is_from_bucket<T>(request: &Request<T>, response: &Response<Vec<u8
     }
 
     let query = request.uri().query().unwrap_or_default();
-    if let Some((_, root)) = LISTINGS.iter().find(|listing| query.split('&').any(|pair| pair == listing.0)) {
+    if let Some((_, root)) =
+        LISTINGS.iter().find(|listing| query.split('&').any(|pair| pair == listing.0))
+    {
         return is_whole_listing(&String::from_utf8_lossy(body), root);
     }
     if request.headers().contains_key(RANGE) {
@@ -32,13 +39,15 @@ pub(super) fn is_from_bucket<T>(request: &Request<T>, response: &Response<Vec<u8
             && range_bytes(response) == Some(body.len());
     }
 
-    // No object of an archive begins like XML or HTML, and the response to an upload or a delete has no body.
+    // No object of an archive begins like XML or HTML, and the response to an upload or a delete
+    // has no body.
     let start = body.trim_prefix("\u{feff}".as_bytes()).trim_ascii_start();
     let is_markup = start.starts_with(b"<");
     match *request.method() {
         Method::POST => true,
         Method::GET => {
-            // Headers alone prove nothing: an HTML page from a static host, or even from another bucket, has all headers of an object. So check the body too.
+            // Headers alone prove nothing: an HTML page from a static host, or even from another
+            // bucket, has all headers of an object. So check the body too.
             let is_object = OBJECT_STARTS.iter().any(|start| body.starts_with(start));
             let is_corrupt_object = has_id && !is_markup && !body.is_empty();
             headers.contains_key(CONTENT_LENGTH) && (is_object || is_corrupt_object)
@@ -52,7 +61,8 @@ pub(super) fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
-/// Returns true if a listing is not cut off: its element `root` is closed, and it has a continuation token if more pages follow.
+/// Returns true if a listing is not cut off: its element `root` is closed, and it has a
+/// continuation token if more pages follow.
 fn is_whole_listing(body: &str, root: &str) -> bool {
     let is_closed = body.rsplit_once(root).is_some_and(|(before, after)| {
         let opening = before.rsplit('<').next().unwrap_or_default();

@@ -1,8 +1,12 @@
 //! Decides how long a command retries its requests to a bucket that throttles, stalls or is down.
 //!
-//! A failed restore must start over, so it is worth retrying during an outage. But a mistyped location must fail at once. So a failed connection or a gateway error counts as an outage only after the bucket has responded once.
+//! A failed restore must start over, so it is worth retrying during an outage. But a mistyped
+//! location must fail at once. So a failed connection or a gateway error counts as an outage only
+//! after the bucket has responded once.
 //!
-//! A request without a response is first retried after 20 s. Rejected or expired credentials, and a proxy's error page, fail a command at once. `mokv archive status` reports any failure at once, and an archiver retries indefinitely.
+//! A request without a response is first retried after 20 s. Rejected or expired credentials, and a
+//! proxy's error page, fail a command at once. `mokv archive status` reports any failure at once,
+//! and an archiver retries indefinitely.
 
 use std::time::Duration;
 
@@ -11,7 +15,8 @@ pub(super) const MAX_OUTAGE: Duration = Duration::from_mins(2);
 /// The bounds of a pause between two attempts.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// The number of stalls that each double the timeout. Each of these timeouts is tried, even beyond [`MAX_OUTAGE`].
+/// The number of stalls that each double the timeout. Each of these timeouts is tried, even beyond
+/// [`MAX_OUTAGE`].
 const MAX_DOUBLINGS: u32 = 4;
 /// The length of an outage after which the user is warned.
 const NOTICEABLE_OUTAGE: Duration = Duration::from_secs(2);
@@ -21,7 +26,8 @@ const NOTICEABLE_OUTAGE: Duration = Duration::from_secs(2);
 pub(super) enum BucketAttemptResult {
     /// The bucket responded, and a retry would get the same response.
     Responded,
-    /// Another server, such as a proxy, responded, and a retry would probably get the same response.
+    /// Another server, such as a proxy, responded, and a retry would probably get the same
+    /// response.
     OtherServer,
     /// The bucket asked for fewer requests, or reported an internal error.
     Throttled,
@@ -35,11 +41,13 @@ pub(super) enum BucketAttemptResult {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct RetryPause {
     pub(super) length: Duration,
-    /// True if the user should now be warned of the outage. This happens at most once for each command.
+    /// True if the user should now be warned of the outage. This happens at most once for each
+    /// command.
     pub(super) should_warn: bool,
 }
 
-/// The retry state that all requests of a command share. With a separate timer for each request, every request in a long queue would wait through the maximum outage again.
+/// The retry state that all requests of a command share. With a separate timer for each request,
+/// every request in a long queue would wait through the maximum outage again.
 #[derive(Debug, Default)]
 pub(super) struct BucketRetryState {
     has_responded: bool,
@@ -50,13 +58,20 @@ pub(super) struct BucketRetryState {
 }
 
 impl BucketRetryState {
-    /// Returns the factor by which the timeout of a listing has grown. The timeout starts low, because a stall usually means a dead connection. It doubles with each stall, because a listing can also really take minutes.
+    /// Returns the factor by which the timeout of a listing has grown. The timeout starts low,
+    /// because a stall usually means a dead connection. It doubles with each stall, because a
+    /// listing can also really take minutes.
     pub(super) fn timeout_factor(&self) -> u32 {
         1 << self.stall_count.min(MAX_DOUBLINGS)
     }
 
-    /// Records the outcome of an attempt. Returns the pause before the next attempt, or `None` if the result is final.
-    pub(super) fn record_attempt(&mut self, outcome: BucketAttemptResult, now_ms: u64) -> Option<RetryPause> {
+    /// Records the outcome of an attempt. Returns the pause before the next attempt, or `None` if
+    /// the result is final.
+    pub(super) fn record_attempt(
+        &mut self,
+        outcome: BucketAttemptResult,
+        now_ms: u64,
+    ) -> Option<RetryPause> {
         match outcome {
             BucketAttemptResult::Responded => {
                 self.has_responded = true;
@@ -72,13 +87,14 @@ impl BucketRetryState {
 
         let began_ms = *self.outage_began_ms.get_or_insert(now_ms);
         let outage = Duration::from_millis(now_ms.saturating_sub(began_ms));
-        let may_be_slow = outcome == BucketAttemptResult::Stalled && self.stall_count <= MAX_DOUBLINGS;
+        let may_be_slow =
+            outcome == BucketAttemptResult::Stalled && self.stall_count <= MAX_DOUBLINGS;
         if outage >= MAX_OUTAGE && !may_be_slow {
             return None;
         }
 
-        let should_warn =
-            (outage >= NOTICEABLE_OUTAGE || outcome == BucketAttemptResult::Stalled) && !self.has_warned;
+        let should_warn = (outage >= NOTICEABLE_OUTAGE || outcome == BucketAttemptResult::Stalled)
+            && !self.has_warned;
         self.has_warned |= should_warn;
         Some(RetryPause { length: (outage / 2).clamp(MIN_PAUSE, MAX_PAUSE), should_warn })
     }
@@ -86,11 +102,16 @@ impl BucketRetryState {
 
 #[cfg(test)]
 mod tests {
-    use super::BucketAttemptResult::{Responded, OtherServer, Stalled, Throttled, Unreachable};
+    use super::BucketAttemptResult::{OtherServer, Responded, Stalled, Throttled, Unreachable};
     use super::*;
 
-    /// Repeats attempts of `attempt_ms` each until the retries end. Returns the number of attempts, and the elapsed seconds.
-    fn fail(retry: &mut BucketRetryState, outcome: BucketAttemptResult, attempt_ms: u64) -> (u32, u64) {
+    /// Repeats attempts of `attempt_ms` each until the retries end. Returns the number of attempts,
+    /// and the elapsed seconds.
+    fn fail(
+        retry: &mut BucketRetryState,
+        outcome: BucketAttemptResult,
+        attempt_ms: u64,
+    ) -> (u32, u64) {
         let mut attempts = 1;
         let mut now_ms = attempt_ms;
         while let Some(pause) = retry.record_attempt(outcome, now_ms) {
@@ -135,8 +156,12 @@ mod tests {
     #[test]
     fn requests_share_an_outage_until_a_response_ends_it() {
         let mut retry = BucketRetryState::default();
-        let mut should_warn = |outcome, now_ms| retry.record_attempt(outcome, now_ms).map(|pause| pause.should_warn);
-        assert_eq!([0, 3000, 4000].map(|at| should_warn(Throttled, at)), [false, true, false].map(Some));
+        let mut should_warn =
+            |outcome, now_ms| retry.record_attempt(outcome, now_ms).map(|pause| pause.should_warn);
+        assert_eq!(
+            [0, 3000, 4000].map(|at| should_warn(Throttled, at)),
+            [false, true, false].map(Some)
+        );
         assert_eq!(should_warn(Throttled, 120_000), None);
 
         assert_eq!(should_warn(Responded, 121_000), None);

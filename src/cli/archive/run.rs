@@ -1,4 +1,6 @@
-//! Runs `mokv archive run`: drives an [`TimelineArchiver`], executes its actions, and reports failures. Once the archive has caught up with the source for the first time, failures are retried instead of ending the command.
+//! Runs `mokv archive run`: drives a [`TimelineArchiver`], executes its actions, and reports
+//! failures. Once the archive has caught up with the source for the first time, failures are
+//! retried instead of ending the command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -18,11 +20,13 @@ use super::clock::{mono_ms, now};
 use super::messages;
 use super::metrics::{ArchiverMetrics, ArchiverTask};
 use super::reader::ArchiveHandle;
-use super::source::{self, SourceWatchEnd, DownloadedBackup, ArchiverEvent};
+use super::source::{self, ArchiverEvent, DownloadedBackup, SourceWatchEnd};
 use super::spool::FileSpool;
 use crate::backup::OversizedKey;
 use crate::backup::archive::{
-    ArchiverAction, TimelineArchiver, BaseBackup, BucketJobResult, ArchiverEndReason, ArchiveError, ArchiverCarryOver, ArchiverNotice, ClockReading, PruneOutcome, ArchiverStart, ArchiveTimeline,
+    ArchiveError, ArchiveTimeline, ArchiverAction, ArchiverCarryOver, ArchiverEndReason,
+    ArchiverNotice, ArchiverStart, BaseBackup, BucketJobResult, ClockReading, PruneOutcome,
+    TimelineArchiver,
 };
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, CliExitCode, failed, note, warning};
@@ -40,7 +44,8 @@ const START_PAUSE: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// The minimum interval between two warnings about keys beyond mökv's limits.
 const OVERSIZED_INTERVAL: Duration = Duration::from_hours(1);
-/// The minimum retention. A base backup is stored every half retention, so this allows at most one per second.
+/// The minimum retention. A base backup is stored every half retention, so this allows at most one
+/// per second.
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 
 /// The options of `mokv archive run`.
@@ -61,7 +66,8 @@ pub(crate) struct RunArgs {
     client: ClientArgs,
 }
 
-/// The value of `--retention`, in milliseconds. An empty value counts as not set, because a systemd unit cannot omit a flag conditionally.
+/// The value of `--retention`, in milliseconds. An empty value counts as not set, because a systemd
+/// unit cannot omit a flag conditionally.
 type RetentionFlag = Option<u64>;
 
 fn optional_retention(text: &str) -> Result<RetentionFlag, String> {
@@ -70,8 +76,10 @@ fn optional_retention(text: &str) -> Result<RetentionFlag, String> {
 
 /// Parses a retention, in milliseconds.
 pub(crate) fn retention(text: &str) -> Result<u64, String> {
-    // Reject `M`: `1M` parses as one minute, which would delete the archive of a user who means one month.
-    let time = duration::parse(text).filter(|parsed| *parsed >= MIN_RETENTION && !text.contains('M'));
+    // Reject `M`: `1M` parses as one minute, which would delete the archive of a user who means one
+    // month.
+    let time =
+        duration::parse(text).filter(|parsed| *parsed >= MIN_RETENTION && !text.contains('M'));
     let time = time.and_then(|parsed| parsed.as_millis().try_into().ok());
     time.ok_or_else(|| format!("{} is not a retention time; write 36h, 7d or 3months", quote(text)))
 }
@@ -120,7 +128,8 @@ struct ArchiverDriver<'a> {
     oversized_warned_at: Option<Instant>,
 }
 
-/// One archiver, with its running watch, download and jobs. Dropping it cancels the watch and the download.
+/// One archiver, with its running watch, download and jobs. Dropping it cancels the watch and the
+/// download.
 struct ArchiverSession {
     archiver: TimelineArchiver<FileSpool>,
     timeline: ArchiveTimeline,
@@ -157,13 +166,24 @@ impl ArchiverDriver<'_> {
 
             let timeline = start.timeline.clone();
             let corruption = start.corruption.clone();
-            let archiver = TimelineArchiver::new(self.now(), start, self.args.retention.flatten(), spool);
+            let archiver =
+                TimelineArchiver::new(self.now(), start, self.args.retention.flatten(), spool);
             let number = timeline.number;
             let (watch, event, source, jobs, download, backup) = Default::default();
-            let mut session = ArchiverSession { archiver, timeline, watch, event, source, jobs, download, backup };
+            let mut session = ArchiverSession {
+                archiver,
+                timeline,
+                watch,
+                event,
+                source,
+                jobs,
+                download,
+                backup,
+            };
             self.update_metrics(&session);
 
-            // Start serving metrics only now, because the lag is unknown until the archive was read.
+            // Start serving metrics only now, because the lag is unknown until the archive was
+            // read.
             if let Some(addr) = metrics_addr.take() {
                 let failed = |error| failed!("cannot listen at {addr}: {error}");
                 let metrics = Arc::clone(&self.metrics);
@@ -194,7 +214,10 @@ impl ArchiverDriver<'_> {
     }
 
     /// Runs an archiver until it ends. Returns `None` after a signal.
-    async fn drive(&mut self, session: &mut ArchiverSession) -> Result<Option<(ArchiverEndReason, ArchiverCarryOver)>, CliError> {
+    async fn drive(
+        &mut self,
+        session: &mut ArchiverSession,
+    ) -> Result<Option<(ArchiverEndReason, ArchiverCarryOver)>, CliError> {
         let mut is_current = false;
         loop {
             self.stop.into_iter().for_each(|stop| session.archiver.store_probe_after(stop.0));
@@ -217,7 +240,8 @@ impl ArchiverDriver<'_> {
                 note!("{name} is current: timeline {number}, revision {stored}");
             }
 
-            // After a signal, stop once all earlier writes are archived, or once all is stored and no watch is open.
+            // After a signal, stop once all earlier writes are archived, or once all is stored and
+            // no watch is open.
             if let Some((signal_ms, deadline)) = self.stop {
                 if !self.has_reached_source && self.failing.contains_key(&ArchiverTask::Watch) {
                     let why = "stopped without having reached the source; check --endpoints";
@@ -248,7 +272,11 @@ impl ArchiverDriver<'_> {
         }
     }
 
-    fn execute(&self, session: &mut ArchiverSession, action: ArchiverAction) -> Option<(ArchiverEndReason, ArchiverCarryOver)> {
+    fn execute(
+        &self,
+        session: &mut ArchiverSession,
+        action: ArchiverAction,
+    ) -> Option<(ArchiverEndReason, ArchiverCarryOver)> {
         let timeline = session.timeline.clone();
         let bucket = Arc::clone(&self.archive.bucket);
         match action {
@@ -258,7 +286,9 @@ impl ArchiverDriver<'_> {
                 session.event = Some(event);
                 session.watch.spawn(source::run_watch(self.client.clone(), from, bucket, sender));
             }
-            ArchiverAction::Unwatch => (session.watch, session.event, session.source) = Default::default(),
+            ArchiverAction::Unwatch => {
+                (session.watch, session.event, session.source) = Default::default()
+            }
             ArchiverAction::Download => {
                 let source = session.source.clone().expect("a download needs an open watch");
                 session.backup = None;
@@ -282,7 +312,11 @@ impl ArchiverDriver<'_> {
         None
     }
 
-    fn handle_event(&mut self, session: &mut ArchiverSession, event: ArchiverEvent) -> Result<(), CliError> {
+    fn handle_event(
+        &mut self,
+        session: &mut ArchiverSession,
+        event: ArchiverEvent,
+    ) -> Result<(), CliError> {
         match event {
             ArchiverEvent::Opened(member, source) => {
                 self.has_reached_source = true;
@@ -290,8 +324,9 @@ impl ArchiverDriver<'_> {
                 session.archiver.on_watch_opened(self.now(), source);
             }
             ArchiverEvent::Received(all, leases) => {
-                all.into_iter()
-                    .for_each(|arrival| session.archiver.on_revision(arrival.time, arrival.revision, &leases));
+                all.into_iter().for_each(|arrival| {
+                    session.archiver.on_revision(arrival.time, arrival.revision, &leases)
+                });
             }
             ArchiverEvent::Probed { sent, received, revision } => {
                 self.succeeded(ArchiverTask::Watch);
@@ -302,7 +337,9 @@ impl ArchiverDriver<'_> {
             ArchiverEvent::Oversized(key) => self.warn_oversized(&key),
             ArchiverEvent::SourceWatchEnd(end) => {
                 session.source = None;
-                session.archiver.on_watch_closed(self.now(), matches!(end, SourceWatchEnd::Compacted));
+                session
+                    .archiver
+                    .on_watch_closed(self.now(), matches!(end, SourceWatchEnd::Compacted));
                 if let SourceWatchEnd::Failed(error) = end {
                     self.source_failed(ArchiverTask::Watch, error)?;
                 }
@@ -327,12 +364,18 @@ impl ArchiverDriver<'_> {
         }
     }
 
-    fn handle_job_result(&mut self, session: &mut ArchiverSession, done: BucketJobResult) -> Result<(), CliError> {
+    fn handle_job_result(
+        &mut self,
+        session: &mut ArchiverSession,
+        done: BucketJobResult,
+    ) -> Result<(), CliError> {
         let (task, error) = match &done {
             BucketJobResult::Stored(result) => (ArchiverTask::Log, result.as_ref().err()),
             BucketJobResult::TimelineCheck(result) => (ArchiverTask::Check, result.as_ref().err()),
             BucketJobResult::Merged(result) => {
-                let problem = result.as_ref().map(|merged| merged.delete_error.as_ref().or(merged.corruption.as_ref()));
+                let problem = result
+                    .as_ref()
+                    .map(|merged| merged.delete_error.as_ref().or(merged.corruption.as_ref()));
                 (ArchiverTask::Merge, problem.unwrap_or_else(Some))
             }
             BucketJobResult::Uploaded(Ok(BaseBackup { revision, time_ms, bytes, .. })) => {
@@ -361,7 +404,8 @@ impl ArchiverDriver<'_> {
 
     fn report_pruned(&mut self, all: &[PruneOutcome], own: u32) {
         let flag = |timeline| self.args.retention.flatten().filter(|_| timeline == own);
-        let lacking = all.iter().filter(|result| result.retention_ms.or(flag(result.timeline)).is_none());
+        let lacking =
+            all.iter().filter(|result| result.retention_ms.or(flag(result.timeline)).is_none());
         self.metrics.without_retention.set(lacking.clone().count() as i64);
         for pruned in lacking.filter(|result| self.warned_unpruned.insert(result.timeline)) {
             warning!("{}", messages::pruned(pruned, false));
@@ -392,16 +436,25 @@ impl ArchiverDriver<'_> {
         }
     }
 
-    /// Reports a failed call to the source, which is then retried. An authentication or permission error before the archive has first caught up ends the command instead, because the options must be wrong.
+    /// Reports a failed call to the source, which is then retried. An authentication or permission
+    /// error before the archive has first caught up ends the command instead, because the options
+    /// must be wrong.
     fn source_failed(&mut self, task: ArchiverTask, error: CliError) -> Result<(), CliError> {
-        if matches!(CliExitCode::from(&error), CliExitCode::Unauthenticated | CliExitCode::Denied) && !self.was_current {
+        if matches!(CliExitCode::from(&error), CliExitCode::Unauthenticated | CliExitCode::Denied)
+            && !self.was_current
+        {
             return Err(error);
         }
         self.failed(task, error);
         Ok(())
     }
 
-    fn bucket_failed(&mut self, task: ArchiverTask, error: &ArchiveError, is_fatal: bool) -> Result<(), CliError> {
+    fn bucket_failed(
+        &mut self,
+        task: ArchiverTask,
+        error: &ArchiveError,
+        is_fatal: bool,
+    ) -> Result<(), CliError> {
         if is_fatal || matches!(error, ArchiveError::Newer(..)) {
             return Err(self.archive.failed(error));
         }

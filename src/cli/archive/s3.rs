@@ -1,4 +1,5 @@
-//! Opens a bucket of S3 or of a compatible server, configured by the environment variables that AWS's tools use.
+//! Opens a bucket of S3 or of a compatible server, configured by the environment variables that
+//! AWS's tools use.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -8,10 +9,11 @@ use object_store::RetryConfig;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 
 use super::agent::{BucketAgent, STALL_TIMEOUT};
-use super::responses::element;
 use super::remote::{BucketProvider, SharedObjectStore, check_endpoint, settings, status_and_code};
+use super::responses::element;
 
-/// The timeout for one page of a listing. It is long because, with object lock, one page can scan weeks of delete markers.
+/// The timeout for one page of a listing. It is long because, with object lock, one page can scan
+/// weeks of delete markers.
 const PAGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// The variable whose value `false` allows requests to the metadata service of a virtual machine.
 const METADATA_ENV: &str = "AWS_EC2_METADATA_DISABLED";
@@ -30,7 +32,9 @@ pub(super) const S3: BucketProvider = BucketProvider {
 
 fn open(bucket: &str, agent: BucketAgent, retry: RetryConfig) -> Result<SharedObjectStore, String> {
     let mut builder = AmazonS3Builder::new();
-    if std::env::var(CHECKSUM_ENV).is_ok_and(|value| value.trim().eq_ignore_ascii_case("when_required")) {
+    if std::env::var(CHECKSUM_ENV)
+        .is_ok_and(|value| value.trim().eq_ignore_ascii_case("when_required"))
+    {
         // Turn bulk deletes off too, because `object_store` always adds a checksum to them.
         builder = builder.with_disable_bulk_delete(true);
     } else {
@@ -48,7 +52,8 @@ fn open(bucket: &str, agent: BucketAgent, retry: RetryConfig) -> Result<SharedOb
     Ok(Arc::new(builder.build().map_err(|error| error.to_string())?))
 }
 
-/// Rejects an endpoint that may contain a password. Also rejects settings without credentials, for which `object_store` would query the metadata service.
+/// Rejects an endpoint that may contain a password. Also rejects settings without credentials, for
+/// which `object_store` would query the metadata service.
 fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
     for endpoint in
         [Key::Endpoint, Key::S3Endpoint].iter().flat_map(|key| builder.get_config_value(key))
@@ -60,7 +65,8 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
         || has(&[Key::WebIdentityTokenFile, Key::RoleArn])
         || has(&[Key::ContainerCredentialsRelativeUri])
         || has(&[Key::ContainerCredentialsFullUri, Key::ContainerAuthorizationTokenFile])
-        || std::env::var(METADATA_ENV).is_ok_and(|value| value.trim().eq_ignore_ascii_case("false"));
+        || std::env::var(METADATA_ENV)
+            .is_ok_and(|value| value.trim().eq_ignore_ascii_case("false"));
     has_credentials.ok_or_else(|| {
         format!(
             "no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or {METADATA_ENV}=false \
@@ -71,10 +77,13 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
 
 fn response_error(status: http::StatusCode, body: &str) -> io::Error {
     let code = element(body, "Code").unwrap_or_default();
-    // Servers have no common error codes for unsupported features, so search these elements for keywords. Other elements echo the names of the bucket and the object, which could match by accident.
+    // Servers have no common error codes for unsupported features, so search these elements for
+    // keywords. Other elements echo the names of the bucket and the object, which could match by
+    // accident.
     let cause =
         ["Code", "Message", "Details", "Header", "ArgumentName"].map(|name| element(body, name));
-    let mentions = |word| cause.iter().flatten().any(|text| text.to_ascii_lowercase().contains(word));
+    let mentions =
+        |word| cause.iter().flatten().any(|text| text.to_ascii_lowercase().contains(word));
 
     let (kind, advice) = match (status.as_u16(), code) {
         (_, "NoSuchBucket") => (ErrorKind::Other, "; create the bucket, or correct its name"),
@@ -116,7 +125,8 @@ fn token_error(status: http::StatusCode, body: &str) -> String {
     format!("the service for credentials answers {}; {advice}", status_and_code(status, code))
 }
 
-/// Returns the timeout for the next bytes of a response. Listings get a long one. An archiver must detect a dead connection quickly, so it uses the long timeout only when it lists a whole log.
+/// Returns the timeout for the next bytes of a response. Listings get a long one. An archiver must
+/// detect a dead connection quickly, so it uses the long timeout only when it lists a whole log.
 fn read_timeout(query: &str, is_archiver: bool) -> Duration {
     let value = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name));
     let is_whole_log = value("start-after=").is_none()

@@ -1,4 +1,5 @@
-//! Reads the source cluster for an archiver: one watch, the probes of the cluster's revision, and backups, all on the same connection.
+//! Reads the source cluster for an archiver: one watch, the probes of the cluster's revision, and
+//! backups, all on the same connection.
 //!
 //! ```text
 //!   watch ──> queue ──> look up the lease TTLs, in batches ──┐
@@ -21,24 +22,32 @@ use tokio::time::{Instant, sleep};
 
 use super::clock::{mono_ms, now};
 use super::spool::temporary_file;
-use crate::backup::archive::{BaseBackup, ArchiveBucket, EncodedEvents, ClockReading, SourceStatus};
+use crate::backup::archive::{
+    ArchiveBucket, BaseBackup, ClockReading, EncodedEvents, SourceStatus,
+};
 use crate::backup::{self, BackupInspection, OversizedKey};
 use crate::cli::exit::{CliError, failed};
 use crate::cli::file::{PacedFile, in_temporary_directory};
 
-/// The interval between two probes (reads of the source's revision). Probes measure the lag, and detect a member that is cut off from its cluster.
+/// The interval between two probes (reads of the source's revision). Probes measure the lag, and
+/// detect a member that is cut off from its cluster.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// The time for which a failed probe or lease lookup is retried. An election must not end the watch, because each new watch of etcd requires a new base backup.
+/// The time for which a failed probe or lease lookup is retried. An election must not end the
+/// watch, because each new watch of etcd requires a new base backup.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a watch could not be opened. It limits the load from a wrong password, which a member must hash at each attempt.
+/// The pause after a watch could not be opened. It limits the load from a wrong password, which a
+/// member must hash at each attempt.
 const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// The interval between two checks for changed users and quotas. It is long because each check adds an entry to etcd's Raft log.
+/// The interval between two checks for changed users and quotas. It is long because each check adds
+/// an entry to etcd's Raft log.
 const AUTH_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The limits of the cache of lease TTLs: the number of leases, and the age in milliseconds. Entries must expire because a lease id can be granted again with another TTL.
+/// The limits of the cache of lease TTLs: the number of leases, and the age in milliseconds.
+/// Entries must expire because a lease id can be granted again with another TTL.
 const TTL_CACHE_LIMITS: (usize, u64) = (1 << 16, 60_000);
 /// The maximum number of concurrent lease lookups.
 const MAX_LEASE_CALLS: usize = 128;
-/// The memory limit for revisions that the archiver has not taken yet. A larger revision is admitted once the queue is empty.
+/// The memory limit for revisions that the archiver has not taken yet. A larger revision is
+/// admitted once the queue is empty.
 const QUEUE_BYTES: usize = 8 << 20;
 /// The maximum number of revisions whose leases are looked up together.
 const MAX_BATCH: usize = 1024;
@@ -77,7 +86,8 @@ impl From<Error> for SourceWatchEnd {
     }
 }
 
-/// Runs one watch and its probes, and sends their events to `events`. The last event reports why the watch ended.
+/// Runs one watch and its probes, and sends their events to `events`. The last event reports why
+/// the watch ended.
 pub(super) async fn run_watch(
     client: Client,
     from: Option<u64>,
@@ -108,7 +118,8 @@ pub(super) async fn run_watch(
             Ok(end)
         };
 
-        // If the watch fails, drain the queue before reporting that: it may hold the last writes of a lost cluster.
+        // If the watch fails, drain the queue before reporting that: it may hold the last writes of
+        // a lost cluster.
         Err::<!, _>(tokio::try_join!(read, add_leases(&source, waiting, &events))?.0)
     }
     .await;
@@ -126,7 +137,8 @@ async fn read_events(
         Arc::clone(&memory).acquire_many_owned(permits).await.expect("it is never closed")
     };
     loop {
-        // Wait until a queued revision that takes the whole budget is consumed. It shares the buffer of its response, which cannot be reused for the next response until then.
+        // Wait until a queued revision that takes the whole budget is consumed. It shares the
+        // buffer of its response, which cannot be reused for the next response until then.
         drop(reserve(0).await);
         let mut response = EncodedEvents(feed.next_encoded().await.map_err(|end| match end {
             WatchError::Compacted { .. } => SourceWatchEnd::Compacted,
@@ -137,10 +149,15 @@ async fn read_events(
         let time = now(clock);
         while let Some((revision, EncodedEvents(bytes))) = response.take_revision() {
             let _memory = reserve(bytes.len()).await;
-            // Copy a small revision, so that it does not keep the buffer of the whole response allocated.
+            // Copy a small revision, so that it does not keep the buffer of the whole response
+            // allocated.
             let bytes =
                 if bytes.len() < QUEUE_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
-            let _ = queue.send(ReceivedRevision { time, revision: (revision, EncodedEvents(bytes)), _memory });
+            let _ = queue.send(ReceivedRevision {
+                time,
+                revision: (revision, EncodedEvents(bytes)),
+                _memory,
+            });
         }
         if !response.0.is_empty() {
             return Err(SourceWatchEnd::Failed(failed!("it has sent an invalid event")));
@@ -148,7 +165,8 @@ async fn read_events(
     }
 }
 
-/// Looks up the lease TTLs of the queued revisions, and sends both to the archiver, until the queue is closed and empty.
+/// Looks up the lease TTLs of the queued revisions, and sends both to the archiver, until the queue
+/// is closed and empty.
 async fn add_leases(
     source: &FeedSource,
     mut queue: UnboundedReceiver<ReceivedRevision>,
@@ -165,7 +183,11 @@ async fn add_leases(
 
         let mut ids = BTreeSet::new();
         let mut oversized = None;
-        for put in batch.iter().flat_map(|arrival| arrival.revision.1.iter()).filter(|version| version.version > 0) {
+        for put in batch
+            .iter()
+            .flat_map(|arrival| arrival.revision.1.iter())
+            .filter(|version| version.version > 0)
+        {
             ids.extend((put.lease != 0).then_some(put.lease));
             oversized = oversized.or_else(|| OversizedKey::of(&put.key, &put.value));
         }
@@ -204,7 +226,8 @@ async fn look_up_ttls(
     Ok(())
 }
 
-/// Waits before the next attempt. Returns the error instead if it is about authentication or permissions, or if the retry timeout has passed.
+/// Waits before the next attempt. Returns the error instead if it is about authentication or
+/// permissions, or if the retry timeout has passed.
 async fn pause_for_retry(began: Instant, error: Error) -> Result<(), Error> {
     if error.is_unauthenticated()
         || error.is_permission_denied()
@@ -216,7 +239,11 @@ async fn pause_for_retry(began: Instant, error: Error) -> Result<(), Error> {
     Ok(())
 }
 
-async fn probe(source: &FeedSource, clock: &dyn ArchiveBucket, events: &Sender<ArchiverEvent>) -> Result<!, Error> {
+async fn probe(
+    source: &FeedSource,
+    clock: &dyn ArchiveBucket,
+    events: &Sender<ArchiverEvent>,
+) -> Result<!, Error> {
     loop {
         let began = Instant::now();
         let (sent, revision) = loop {
@@ -230,7 +257,8 @@ async fn probe(source: &FeedSource, clock: &dyn ArchiveBucket, events: &Sender<A
     }
 }
 
-/// Polls the fingerprint of the users and quotas. Failures are ignored: the probes detect a lost member, and the next base backup detects a missing permission.
+/// Polls the fingerprint of the users and quotas. Failures are ignored: the probes detect a lost
+/// member, and the next base backup detects a missing permission.
 async fn poll_auth_fingerprint(source: &FeedSource, events: &Sender<ArchiverEvent>) -> ! {
     loop {
         if let Ok(auth_fingerprint) = auth_fingerprint(source).await {
@@ -240,9 +268,13 @@ async fn poll_auth_fingerprint(source: &FeedSource, events: &Sender<ArchiverEven
     }
 }
 
-/// Returns the value for [`BaseBackup::auth_fingerprint`], which changes whenever the users, roles or quotas change.
+/// Returns the value for [`BaseBackup::auth_fingerprint`], which changes whenever the users, roles
+/// or quotas change.
 ///
-/// The auth revision alone is not enough. Enabling access control does not raise it in etcd, and a change of the quotas does not either, since that would invalidate every JWT. So the enabled flag and a checksum of the quotas are mixed in. The result stays within the 48 bits that a number in an object's name may have.
+/// The auth revision alone is not enough. Enabling access control does not raise it in etcd, and a
+/// change of the quotas does not either, since that would invalidate every JWT. So the enabled flag
+/// and a checksum of the quotas are mixed in. The result stays within the 48 bits that a number in
+/// an object's name may have.
 async fn auth_fingerprint(source: &FeedSource) -> Result<u64, Error> {
     let (status, quotas) = tokio::try_join!(source.auth_status(), source.quotas())?;
     let mut checksum = crc32fast::Hasher::new();
@@ -255,7 +287,8 @@ async fn auth_fingerprint(source: &FeedSource) -> Result<u64, Error> {
     Ok(count ^ u64::from(checksum.finalize()) << 16)
 }
 
-/// A downloaded backup: its description, its temporary file, and an example of a key that mökv cannot hold.
+/// A downloaded backup: its description, its temporary file, and an example of a key that mökv
+/// cannot hold.
 pub(super) type DownloadedBackup = (BaseBackup, File, Option<OversizedKey>);
 
 /// Saves a backup in a temporary file, and verifies it.
@@ -264,8 +297,9 @@ pub(super) async fn download(
     clock: Arc<dyn ArchiveBucket>,
 ) -> Result<DownloadedBackup, CliError> {
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
-    let mut file =
-        temporary_file().map(PacedFile::new).map_err(|error| CliError::Failed(error.to_string()))?;
+    let mut file = temporary_file()
+        .map(PacedFile::new)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
 
     let auth_fingerprint = auth_fingerprint(&source).await?;
     let mut backup = source.backup().await?;
@@ -281,5 +315,9 @@ pub(super) async fn download(
     let verified = spawn_blocking(verify).await.expect("a verification does not panic");
     let (BackupInspection { revision, compacted, oversized, .. }, file) =
         verified.map_err(|error| CliError::Failed(error.to_string()))?;
-    Ok((BaseBackup { revision, time_ms, auth_fingerprint, compacted, ..BaseBackup::default() }, file, oversized))
+    Ok((
+        BaseBackup { revision, time_ms, auth_fingerprint, compacted, ..BaseBackup::default() },
+        file,
+        oversized,
+    ))
 }

@@ -1,4 +1,5 @@
-//! Buffers segments in a temporary file while the bucket is slow or down. The file has no name, so a killed process leaves nothing behind.
+//! Buffers segments in a temporary file while the bucket is slow or down. The file has no name, so
+//! a killed process leaves nothing behind.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -16,7 +17,8 @@ pub(super) fn temporary_file() -> io::Result<File> {
     tempfile::tempfile().map_err(in_temporary_directory)
 }
 
-/// A queue of the segments that wait for the bucket. Its file is truncated whenever the queue becomes empty.
+/// A queue of the segments that wait for the bucket. Its file is truncated whenever the queue
+/// becomes empty.
 pub(super) struct FileSpool {
     file: File,
     ranges: VecDeque<Range<u64>>,

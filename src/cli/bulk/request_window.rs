@@ -1,9 +1,12 @@
-//! Keeps a window of requests in flight, so that bulk commands such as `mokv import` do not wait for each round trip.
+//! Keeps a window of requests in flight, so that bulk commands such as `mokv import` do not wait
+//! for each round trip.
 //!
-//! - [`write_all`] and [`write_batches`] send batches of writes, one transaction each. Up to 16 batches are in flight, or more to a distant server, and no two of them share a key.
+//! - [`write_all`] and [`write_batches`] send batches of writes, one transaction each. Up to 16
+//!   batches are in flight, or more to a distant server, and no two of them share a key.
 //! - [`CallLimiter`] keeps 64 to 512 small calls in flight, such as lease grants.
 //!
-//! All requests in flight share the link's bandwidth, and a write that times out cannot safely be retried. So both windows start small, and adapt to the measured response times.
+//! All requests in flight share the link's bandwidth, and a write that times out cannot safely be
+//! retried. So both windows start small, and adapt to the measured response times.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
@@ -22,16 +25,22 @@ use tokio::time::Instant;
 use super::txn_limits::{MAX_BATCH_BYTES, MAX_BATCH_KEYS, exceeds_limits};
 use crate::cli::exit::CliError;
 
-/// The maximum number of batches in flight to a nearby server. More would add little throughput, and the writes of other clients would queue behind them.
+/// The maximum number of batches in flight to a nearby server. More would add little throughput,
+/// and the writes of other clients would queue behind them.
 const MAX_BATCHES: usize = 16;
-/// The bounds of the adaptive limit on the bytes in flight to a nearby server. The minimum applies on the slowest link, and the maximum on the fastest.
+/// The bounds of the adaptive limit on the bytes in flight to a nearby server. The minimum applies
+/// on the slowest link, and the maximum on the fastest.
 const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 512 << 10;
-/// For each multiple of this in the round-trip time, the maximum batches and bytes in flight grow by their base amounts. The extra batches are in transit, so they do not lengthen the queue at the server.
+/// For each multiple of this in the round-trip time, the maximum batches and bytes in flight grow
+/// by their base amounts. The extra batches are in transit, so they do not lengthen the queue at
+/// the server.
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(100);
-/// The largest factor by which a long round trip multiplies the maximum batches and bytes. It keeps the batches below the roughly 100 streams that proxies allow.
+/// The largest factor by which a long round trip multiplies the maximum batches and bytes. It keeps
+/// the batches below the roughly 100 streams that proxies allow.
 const MAX_DISTANCE_FACTOR: usize = 5;
-/// The bounds of the adaptive limit on small calls in flight. Proxies allow about 100 streams per connection, and a member allows 1,024.
+/// The bounds of the adaptive limit on small calls in flight. Proxies allow about 100 streams per
+/// connection, and a member allows 1,024.
 const CALL_LIMIT_RANGE: RangeInclusive<usize> = 64..=512;
 
 /// A put or a delete of one key that can be grouped into batches.
@@ -43,7 +52,8 @@ pub(in crate::cli) trait BatchedWrite {
 
 /// The reason why a batch was not written.
 pub(in crate::cli) enum BatchError {
-    /// The batch exceeds the servers' limits, which may be lower than the defaults. Smaller batches may succeed.
+    /// The batch exceeds the servers' limits, which may be lower than the defaults. Smaller batches
+    /// may succeed.
     TooLarge(CliError),
     Other(CliError),
 }
@@ -57,7 +67,8 @@ impl<E: Into<CliError>> From<E> for BatchError {
     }
 }
 
-/// Groups `writes` into batches within the default limits on keys and bytes, and keeps their order. A write above the byte limit gets a batch of its own.
+/// Groups `writes` into batches within the default limits on keys and bytes, and keeps their order.
+/// A write above the byte limit gets a batch of its own.
 pub(in crate::cli) fn batches<W: BatchedWrite>(
     writes: impl IntoIterator<Item = W>,
 ) -> impl Iterator<Item = Vec<W>> {
@@ -76,7 +87,8 @@ pub(in crate::cli) fn batches<W: BatchedWrite>(
     })
 }
 
-/// Groups `writes` into batches, and sends them with [`write_batches`]. Use it if all writes are known up front.
+/// Groups `writes` into batches, and sends them with [`write_batches`]. Use it if all writes are
+/// known up front.
 pub(in crate::cli) async fn write_all<W: BatchedWrite>(
     writes: impl IntoIterator<Item = W>,
     timeout: Duration,
@@ -86,9 +98,13 @@ pub(in crate::cli) async fn write_all<W: BatchedWrite>(
     write_batches(batches, timeout, async |batch, _| write(batch).await).await
 }
 
-/// Calls `write` for several batches concurrently. A batch waits for any earlier batch that has one of its keys, so the last value of a key wins. On a slow link, batches are split, so that each request completes well within `timeout`.
+/// Calls `write` for several batches concurrently. A batch waits for any earlier batch that has one
+/// of its keys, so the last value of a key wins. On a slow link, batches are split, so that each
+/// request completes well within `timeout`.
 ///
-/// After a failure, it starts no further batch, but waits for those in flight, so that the caller can report everything that was written. If several batches fail, an unknown outcome is returned in preference to other errors, because those would wrongly claim that nothing was changed.
+/// After a failure, it starts no further batch, but waits for those in flight, so that the caller
+/// can report everything that was written. If several batches fail, an unknown outcome is returned
+/// in preference to other errors, because those would wrongly claim that nothing was changed.
 pub(in crate::cli) async fn write_batches<W: BatchedWrite>(
     batches: impl Stream<Item = Result<Vec<W>, CliError>>,
     timeout: Duration,
@@ -130,7 +146,9 @@ pub(in crate::cli) async fn write_batches<W: BatchedWrite>(
     }
 }
 
-/// Writes one batch, and halves the number of keys per transaction whenever the servers reject it as too large. `max_keys` is shared by all batches, so that later ones start with the reduced size.
+/// Writes one batch, and halves the number of keys per transaction whenever the servers reject it
+/// as too large. `max_keys` is shared by all batches, so that later ones start with the reduced
+/// size.
 async fn write_in_parts<W>(
     mut rest: &mut [W],
     stopwatch: &mut BatchStopwatch,
@@ -143,14 +161,17 @@ async fn write_in_parts<W>(
         stopwatch.lap();
         match written {
             Ok(()) => rest = &mut rest[count..],
-            Err(BatchError::TooLarge(_)) if count > 1 => max_keys.update(|limit| limit.min(count / 2)),
+            Err(BatchError::TooLarge(_)) if count > 1 => {
+                max_keys.update(|limit| limit.min(count / 2))
+            }
             Err(BatchError::TooLarge(error) | BatchError::Other(error)) => return Err(error),
         }
     }
     Ok(())
 }
 
-/// Measures the total time of a batch, and the time of its longest request. A batch may take several requests, and the timeout applies to each one separately.
+/// Measures the total time of a batch, and the time of its longest request. A batch may take
+/// several requests, and the timeout applies to each one separately.
 pub(in crate::cli) struct BatchStopwatch {
     began: Instant,
     lap_began: Instant,
@@ -170,7 +191,8 @@ struct BatchWindow {
     /// The limit on the bytes in flight.
     limit: AdaptiveLimit,
     timeout: Duration,
-    /// If only one batch is in flight and it has at most this size, a second one may be sent even though the byte limit is reached.
+    /// If only one batch is in flight and it has at most this size, a second one may be sent even
+    /// though the byte limit is reached.
     pairable_bytes: usize,
     batch_count: usize,
     bytes: usize,
@@ -190,13 +212,23 @@ struct AdmittedBatch<W> {
 
 impl BatchWindow {
     fn new(timeout: Duration) -> BatchWindow {
-        let limit = AdaptiveLimit::new(MIN_WINDOW_BYTES..=MAX_DISTANCE_FACTOR * MAX_WINDOW_BYTES, timeout);
-        BatchWindow { limit, timeout, pairable_bytes: 0, batch_count: 0, bytes: 0, keys: HashSet::new() }
+        let limit =
+            AdaptiveLimit::new(MIN_WINDOW_BYTES..=MAX_DISTANCE_FACTOR * MAX_WINDOW_BYTES, timeout);
+        BatchWindow {
+            limit,
+            timeout,
+            pairable_bytes: 0,
+            batch_count: 0,
+            bytes: 0,
+            keys: HashSet::new(),
+        }
     }
 
-    /// Takes the next batch from the front of `waiting`. Returns `None` if the window is full, or if one of its keys is in flight.
+    /// Takes the next batch from the front of `waiting`. Returns `None` if the window is full, or
+    /// if one of its keys is in flight.
     ///
-    /// A batch of several writes takes at most half of the window, so that the link can transfer one batch while the server commits another.
+    /// A batch of several writes takes at most half of the window, so that the link can transfer
+    /// one batch while the server commits another.
     fn admit<W: BatchedWrite>(&mut self, waiting: &mut Vec<W>) -> Option<AdmittedBatch<W>> {
         let distance = self.limit.round_trip().div_duration_f64(NEAR_ROUND_TRIP) as usize;
         let factor = (1 + distance).min(MAX_DISTANCE_FACTOR);
@@ -224,7 +256,13 @@ impl BatchWindow {
         self.keys.extend(writes.iter().map(|write| write.key().clone()));
         let began = Instant::now();
         let stopwatch = BatchStopwatch { began, lap_began: began, longest_lap: Duration::ZERO };
-        Some(AdmittedBatch { writes, bytes, stopwatch, window_limit: limit, window_bytes: self.bytes })
+        Some(AdmittedBatch {
+            writes,
+            bytes,
+            stopwatch,
+            window_limit: limit,
+            window_bytes: self.bytes,
+        })
     }
 
     /// Removes a completed batch from the window, and adapts the limit to its response time.
@@ -232,9 +270,12 @@ impl BatchWindow {
         let BatchStopwatch { began, longest_lap, .. } = batch.stopwatch;
         self.limit.observe(batch.window_limit, batch.window_bytes, began.elapsed());
 
-        // A batch with one large value can fill the window alone. If it takes several requests, the link is idle during their round trips. A second batch at most doubles the time of each request, so allow one if the longest request took at most a third of the timeout.
+        // A batch with one large value can fill the window alone. If it takes several requests, the
+        // link is idle during their round trips. A second batch at most doubles the time of each
+        // request, so allow one if the longest request took at most a third of the timeout.
         let is_pairable = longest_lap <= self.timeout / 3;
-        self.pairable_bytes = if is_pairable { (batch.bytes * 5 / 4).min(MAX_BATCH_BYTES) } else { 0 };
+        self.pairable_bytes =
+            if is_pairable { (batch.bytes * 5 / 4).min(MAX_BATCH_BYTES) } else { 0 };
 
         self.batch_count -= 1;
         self.bytes -= batch.bytes;
@@ -244,21 +285,27 @@ impl BatchWindow {
     }
 }
 
-/// Limits the number of small concurrent calls, such as those for leases, and adapts the limit to the response times.
+/// Limits the number of small concurrent calls, such as those for leases, and adapts the limit to
+/// the response times.
 ///
-/// Without a limit, the calls beyond a proxy's maximum number of streams would queue in the client, and could time out while they wait.
+/// Without a limit, the calls beyond a proxy's maximum number of streams would queue in the client,
+/// and could time out while they wait.
 pub(in crate::cli) struct CallLimiter {
     limit: RefCell<AdaptiveLimit>,
     permits: Semaphore,
     /// The number of permits, free and taken. Each completed call moves it towards the limit.
     total_permits: Cell<usize>,
-    /// Each running call holds a clone, so the strong count gives the number of calls in flight. The taken permits would overstate it, because a call can be assigned a permit before it is polled.
+    /// Each running call holds a clone, so the strong count gives the number of calls in flight.
+    /// The taken permits would overstate it, because a call can be assigned a permit before it is
+    /// polled.
     running: Rc<()>,
 }
 
 impl Default for CallLimiter {
     fn default() -> CallLimiter {
-        // `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is given. Choose that timeout so that this threshold equals the timeout of a call's first attempt.
+        // `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is
+        // given. Choose that timeout so that this threshold equals the timeout of a call's first
+        // attempt.
         let limit = AdaptiveLimit::new(CALL_LIMIT_RANGE, Options::default().try_timeout * 5 / 3);
         let permits = limit.get();
         CallLimiter {
@@ -271,7 +318,8 @@ impl Default for CallLimiter {
 }
 
 impl CallLimiter {
-    /// Runs `call` for each item concurrently, and returns the results in any order. The first error cancels the remaining calls.
+    /// Runs `call` for each item concurrently, and returns the results in any order. The first
+    /// error cancels the remaining calls.
     pub(in crate::cli) async fn call_each<T, R, E>(
         &self,
         items: impl IntoIterator<Item = T>,
@@ -281,7 +329,8 @@ impl CallLimiter {
         calls.buffer_unordered(*CALL_LIMIT_RANGE.end()).try_collect().await
     }
 
-    /// Runs `call` once a permit is free, and then adapts the number of permits to its response time.
+    /// Runs `call` once a permit is free, and then adapts the number of permits to its response
+    /// time.
     async fn run_limited<R>(&self, call: impl Future<Output = R>) -> R {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let limit_at_start = self.limit.borrow().get();
@@ -418,8 +467,8 @@ mod tests {
     #[test]
     fn a_batch_waits_for_an_earlier_one_with_the_same_key() {
         let order = RefCell::new(Vec::new());
-        let batches =
-            [("a", 30), ("b", 1), ("a", 2)].map(|(key, delay_ms)| Ok(vec![Put(key.into(), delay_ms)]));
+        let batches = [("a", 30), ("b", 1), ("a", 2)]
+            .map(|(key, delay_ms)| Ok(vec![Put(key.into(), delay_ms)]));
         let written = write_batches(stream::iter(batches), TIMEOUT, async |batch, _| {
             pause(batch[0].1).await;
             order.borrow_mut().push(batch[0].1);

@@ -1,35 +1,55 @@
-//! Builds transactions that fit many writes within the servers' limits, and recognizes the errors for exceeding those limits. `mokv push`, `undo`, `import` and `mirror` use it.
+//! Builds transactions that fit many writes within the servers' limits, and recognizes the errors
+//! for exceeding those limits. `mokv push`, `undo`, `import` and `mirror` use it.
 //!
-//! Servers do not publish their limits, but they reject an oversized transaction before any write. So a command tries one layout after another ([`flat_txn`], [`nested_txn`]) to write everything at one revision, and only then falls back to several batches, which `request_window` sends. A large transaction might time out on a slow link before it is rejected, so [`send_large_txn`] first tests the number of operations with a small probe.
+//! Servers do not publish their limits, but they reject an oversized transaction before any write.
+//! So a command tries one layout after another ([`flat_txn`], [`nested_txn`]) to write everything
+//! at one revision, and only then falls back to several batches, which `request_window` sends. A
+//! large transaction might time out on a slow link before it is rejected, so [`send_large_txn`]
+//! first tests the number of operations with a small probe.
 
 use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
 use mokv_client::{Client, Compare, Error, Keys, TxnRequest};
 
-/// An upper bound on the size of any value that a server stores. For a write through etcd's API, the actual limit is `max-request-bytes`.
+/// An upper bound on the size of any value that a server stores. For a write through etcd's API,
+/// the actual limit is `max-request-bytes`.
 pub(in crate::cli) const MAX_STORED_BYTES: usize = 8 << 20;
-/// The maximum number of keys in a batch. A server accepts 128 operations in a transaction, but etcd also counts the operation of an inner transaction, so one is left free.
+/// The maximum number of keys in a batch. A server accepts 128 operations in a transaction, but
+/// etcd also counts the operation of an inner transaction, so one is left free.
 pub(in crate::cli) const MAX_BATCH_KEYS: usize = 127;
-/// The maximum size of a batch of several keys. A larger value is sent alone, because it may only just fit into a request.
+/// The maximum size of a batch of several keys. A larger value is sent alone, because it may only
+/// just fit into a request.
 pub(in crate::cli) const MAX_BATCH_BYTES: usize = 192 << 10;
-/// The maximum number of compares in a [`nested_txn`] transaction, and of writes in each of its inner transactions. By default, etcd limits the sum of the two to 128, and mökv allows 1,024 operations in total.
+/// The maximum number of compares in a [`nested_txn`] transaction, and of writes in each of its
+/// inner transactions. By default, etcd limits the sum of the two to 128, and mökv allows 1,024
+/// operations in total.
 const NESTED_WIDTH: usize = 64;
-/// The maximum number of compares or writes in each inner transaction of a [`chained_txn`] transaction.
+/// The maximum number of compares or writes in each inner transaction of a [`chained_txn`]
+/// transaction.
 const CHAIN_WIDTH: usize = 128;
-/// The maximum number of keys in a [`chained_txn`] transaction. With one compare and one write per key, it stays within mökv's limit of 1,024 operations.
+/// The maximum number of keys in a [`chained_txn`] transaction. With one compare and one write per
+/// key, it stays within mökv's limit of 1,024 operations.
 pub(in crate::cli) const MAX_CHAINED_KEYS: usize = 500;
-/// The maximum number of keys in the range that [`unwritten_since`] compares. The server visits all of them while other writes wait, and mökv rejects a transaction that visits more than about 65,000.
+/// The maximum number of keys in the range that [`unwritten_since`] compares. The server visits all
+/// of them while other writes wait, and mökv rejects a transaction that visits more than about
+/// 65,000.
 pub(in crate::cli) const MAX_GUARDED_KEYS: usize = 50_000;
-/// The maximum number of operations in the probe that [`shape_probe`] builds. This exceeds the default limits of both mökv and etcd, yet the probe takes only 32 KiB.
+/// The maximum number of operations in the probe that [`shape_probe`] builds. This exceeds the
+/// default limits of both mökv and etcd, yet the probe takes only 32 KiB.
 const MAX_PROBE_OPERATIONS: usize = 8192;
-/// The beginnings of the error messages for too many operations (`TOO_MANY_OPERATIONS`) and too many visited keys (`LARGE_TXN`). They are part of etcd's API and never change, so matching on them is safe.
+/// The beginnings of the error messages for too many operations (`TOO_MANY_OPERATIONS`) and too
+/// many visited keys (`LARGE_TXN`). They are part of etcd's API and never change, so matching on
+/// them is safe.
 const TOO_MANY_MESSAGES: [&str; 2] =
     ["etcdserver: too many operations in txn request", "etcdserver: a transaction may read about"];
-/// The beginnings of the error messages for an oversized request (`REQUEST_TOO_LARGE`) and gRPC message (`MESSAGE_TOO_LARGE`). etcd sends no reason code, so the text must be matched; it never changes. etcd appends the sizes to the second message.
+/// The beginnings of the error messages for an oversized request (`REQUEST_TOO_LARGE`) and gRPC
+/// message (`MESSAGE_TOO_LARGE`). etcd sends no reason code, so the text must be matched; it never
+/// changes. etcd appends the sizes to the second message.
 const TOO_LARGE_MESSAGES: [&str; 2] =
     ["etcdserver: request is too large", "grpc: received message larger than max"];
 
-/// Returns a compare that fails if any key in `keys` was put after `revision`. It does not detect deletes, because it checks only the keys that exist.
+/// Returns a compare that fails if any key in `keys` was put after `revision`. It does not detect
+/// deletes, because it checks only the keys that exist.
 pub(in crate::cli) fn unwritten_since(keys: Keys, revision: u64) -> Compare {
     Compare::revision(keys).less_than(revision + 1)
 }
@@ -39,18 +59,24 @@ pub(in crate::cli) fn flat_txn(guards: &[Compare], writes: &[RequestOp]) -> TxnR
     TxnRequest { compare: guards.to_vec(), success: writes.to_vec(), failure: Vec::new() }
 }
 
-/// Returns a transaction that holds more writes than a flat one, by grouping them into inner transactions.
+/// Returns a transaction that holds more writes than a flat one, by grouping them into inner
+/// transactions.
 ///
-/// It keeps only the first [`NESTED_WIDTH`] guards, so the caller must put the most important ones first. The other guards cannot move into the inner transactions: one of those could fail alone, and the writes would be applied only in part.
+/// It keeps only the first [`NESTED_WIDTH`] guards, so the caller must put the most important ones
+/// first. The other guards cannot move into the inner transactions: one of those could fail alone,
+/// and the writes would be applied only in part.
 pub(in crate::cli) fn nested_txn(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     let inner = writes.chunks(NESTED_WIDTH).map(|writes| flat_txn(&[], writes).into());
     let compare = guards.iter().take(NESTED_WIDTH).cloned().collect();
     TxnRequest { compare, success: inner.collect(), failure: Vec::new() }
 }
 
-/// Returns a transaction that makes all `writes` if all `guards` hold, and none otherwise, even with more guards than one transaction may have.
+/// Returns a transaction that makes all `writes` if all `guards` hold, and none otherwise, even
+/// with more guards than one transaction may have.
 ///
-/// The guards are split into groups. Each group's transaction encloses the next, and the innermost one has the writes. This helps only with mökv: etcd accepts no more keys in this layout than in a flat transaction.
+/// The guards are split into groups. Each group's transaction encloses the next, and the innermost
+/// one has the writes. This helps only with mökv: etcd accepts no more keys in this layout than in
+/// a flat transaction.
 pub(in crate::cli) fn chained_txn(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     if guards.len().max(writes.len()) <= CHAIN_WIDTH {
         return flat_txn(guards, writes);
@@ -61,13 +87,18 @@ pub(in crate::cli) fn chained_txn(guards: &[Compare], writes: &[RequestOp]) -> T
     guards.chunks(CHAIN_WIDTH).fold(TxnRequest { success, ..TxnRequest::new() }, enclose)
 }
 
-/// Returns whether a [`chained_txn`] transaction made its writes, which requires the compares at every level to have held.
+/// Returns whether a [`chained_txn`] transaction made its writes, which requires the compares at
+/// every level to have held.
 pub(in crate::cli) fn has_chain_succeeded(response: &TxnResponse) -> bool {
     response.succeeded && response.inner().all(has_chain_succeeded)
 }
 
-/// Sends a transaction that may exceed the servers' limits. If it has many operations, a small probe of the same shape goes first, so that a rejection does not cost the upload of all values.
-pub(in crate::cli) async fn send_large_txn(client: &Client, request: TxnRequest) -> Result<TxnResponse, Error> {
+/// Sends a transaction that may exceed the servers' limits. If it has many operations, a small
+/// probe of the same shape goes first, so that a rejection does not cost the upload of all values.
+pub(in crate::cli) async fn send_large_txn(
+    client: &Client,
+    request: TxnRequest,
+) -> Result<TxnResponse, Error> {
     let mut remaining = MAX_PROBE_OPERATIONS;
     let probe = shape_probe(&request, &mut remaining);
     let operation_count = MAX_PROBE_OPERATIONS - remaining;
@@ -81,7 +112,9 @@ pub(in crate::cli) async fn send_large_txn(client: &Client, request: TxnRequest)
     client.txn(request).await
 }
 
-/// Returns a transaction without any effect that has the same nesting as the first `remaining` operations of `request`, and subtracts their number from `remaining`. If a server rejects it for too many operations, it would also reject `request`.
+/// Returns a transaction without any effect that has the same nesting as the first `remaining`
+/// operations of `request`, and subtracts their number from `remaining`. If a server rejects it for
+/// too many operations, it would also reject `request`.
 fn shape_probe(request: &TxnRequest, remaining: &mut usize) -> TxnRequest {
     let mut shape = TxnRequest::new();
     for operation in &request.success {
@@ -95,14 +128,16 @@ fn shape_probe(request: &TxnRequest, remaining: &mut usize) -> TxnRequest {
     shape
 }
 
-/// Returns whether a server rejected a transaction for its size, its number of operations, or the number of keys that it compares.
+/// Returns whether a server rejected a transaction for its size, its number of operations, or the
+/// number of keys that it compares.
 pub(in crate::cli) fn exceeds_limits(error: &Error) -> bool {
     is_too_large(error) || TOO_MANY_MESSAGES.iter().any(|text| error.to_string().contains(text))
 }
 
 /// Returns whether a server rejected a request for its size.
 ///
-/// This matches the message, because the gRPC code is ambiguous: an oversized message has the same code as a full store, and an oversized request the same code as any other invalid request.
+/// This matches the message, because the gRPC code is ambiguous: an oversized message has the same
+/// code as a full store, and an oversized request the same code as any other invalid request.
 pub(in crate::cli) fn is_too_large(error: &Error) -> bool {
     let (Error::Invalid { message } | Error::Other { message, .. }) = error else { return false };
     let Some((_addr, text)) = message.split_once(": ") else { return false };

@@ -1,4 +1,5 @@
-//! Creates the cluster clients that a `mokv` command uses, and the single-threaded runtime on which they run.
+//! Creates the cluster clients that a `mokv` command uses, and the single-threaded runtime on which
+//! they run.
 
 use std::sync::Arc;
 
@@ -17,7 +18,8 @@ pub(crate) struct ClientConnector {
 }
 
 impl ClientConnector {
-    /// Returns a client that calls only the member at `endpoint`. There is no other member to fail over to, so connecting and each attempt may take the whole timeout.
+    /// Returns a client that calls only the member at `endpoint`. There is no other member to fail
+    /// over to, so connecting and each attempt may take the whole timeout.
     pub(crate) fn single_member_client(&self, endpoint: &str) -> Result<Client, CliError> {
         let mut options = Options { discover: false, ..self.options.clone() };
         options.try_timeout = options.timeout;
@@ -26,7 +28,8 @@ impl ClientConnector {
         self.client_at(vec![endpoint.to_owned()], options)
     }
 
-    /// Returns a new client that shares no connections with other clients. Must be called inside a tokio runtime.
+    /// Returns a new client that shares no connections with other clients. Must be called inside a
+    /// tokio runtime.
     pub(crate) fn client(&self) -> Result<Client, CliError> {
         self.client_at(self.endpoints.clone(), self.options.clone())
     }
@@ -39,7 +42,8 @@ impl ClientConnector {
         client(endpoints, options, self.tls.clone(), self.credentials.clone())
     }
 
-    /// Runs `work` to completion on this thread, with a new client that shares no connections with other clients.
+    /// Runs `work` to completion on this thread, with a new client that shares no connections with
+    /// other clients.
     pub(crate) fn run<T>(
         self,
         work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
@@ -48,7 +52,8 @@ impl ClientConnector {
     }
 }
 
-/// Rejects endpoints of the form `USER[:PASSWORD]@HOST`. Endpoints appear in error messages and suggested commands, which would leak the password.
+/// Rejects endpoints of the form `USER[:PASSWORD]@HOST`. Endpoints appear in error messages and
+/// suggested commands, which would leak the password.
 pub(super) fn reject_userinfo(endpoints: &str) -> Result<String, &'static str> {
     if endpoints.contains('@') {
         return Err("an endpoint has an @; write HOST:PORT, and give the user with --user");
@@ -56,7 +61,8 @@ pub(super) fn reject_userinfo(endpoints: &str) -> Result<String, &'static str> {
     Ok(endpoints.to_owned())
 }
 
-/// Creates a client. It rereads the TLS files for each connection, so it picks up renewed certificates.
+/// Creates a client. It rereads the TLS files for each connection, so it picks up renewed
+/// certificates.
 pub(crate) fn client(
     endpoints: Vec<String>,
     options: Options,
@@ -85,7 +91,8 @@ pub(super) fn block_on_this_thread<T>(
 ) -> Result<T, CliError> {
     let runtime = event_loop()?;
     let result = runtime.block_on(work);
-    // Do not wait for blocking tasks: one may still be stuck in the DNS lookup of a member that was not needed.
+    // Do not wait for blocking tasks: one may still be stuck in the DNS lookup of a member that was
+    // not needed.
     runtime.shutdown_background();
     result
 }

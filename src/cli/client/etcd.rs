@@ -1,4 +1,6 @@
-//! Derives client options from the environment variables of etcdctl (`ETCDCTL_*`) or of an etcd server (`ETCD_*`), for a command that was started without endpoints. Sources further left take precedence:
+//! Derives client options from the environment variables of etcdctl (`ETCDCTL_*`) or of an etcd
+//! server (`ETCD_*`), for a command that was started without endpoints. Sources further left take
+//! precedence:
 //!
 //! ```text
 //!   endpoints   ETCDCTL_ENDPOINTS            >  a client URL of ETCD_*   >  127.0.0.1:2379
@@ -12,7 +14,7 @@ use std::path::PathBuf;
 
 use crate::cli::config::etcd::{plan_from_args, variables};
 use crate::cli::input::values;
-use crate::server::{StreamAddress, ListenAddr, NetworkSettings, ListenerScheme, certificates};
+use crate::server::{ListenAddr, ListenerScheme, NetworkSettings, StreamAddress, certificates};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
@@ -30,7 +32,8 @@ pub(super) struct EtcdEnvOptions {
     pub(super) password: Option<String>,
 }
 
-/// Returns the client options in `env`, or `None` if `env` names no cluster. `explicit_endpoints` overrides the endpoints in `env`.
+/// Returns the client options in `env`, or `None` if `env` names no cluster. `explicit_endpoints`
+/// overrides the endpoints in `env`.
 ///
 /// # Errors
 /// When the endpoints depend on `ETCD_*` variables that are invalid.
@@ -46,8 +49,8 @@ pub(super) fn find(
     let cacert = etcdctl_var("CACERT").map(PathBuf::from);
     let user = etcdctl_var("USER");
 
-    let server =
-        (!variables(env).is_empty()).then(|| plan_from_args(&[], env).map(|plan| plan.settings.network));
+    let server = (!variables(env).is_empty())
+        .then(|| plan_from_args(&[], env).map(|plan| plan.settings.network));
     let (endpoints, source) = match (explicit_endpoints.or(etcdctl_var("ENDPOINTS")), &server) {
         (Some(endpoints), _) => (endpoints, "ETCDCTL_ENDPOINTS"),
         (None, Some(network)) => (client_url(network.as_ref()?)?, "the ETCD_* variables"),
@@ -58,14 +61,19 @@ pub(super) fn find(
     };
 
     let password = etcdctl_var("PASSWORD");
-    let mut options = EtcdEnvOptions { endpoints, source, user, password, ..EtcdEnvOptions::default() };
+    let mut options =
+        EtcdEnvOptions { endpoints, source, user, password, ..EtcdEnvOptions::default() };
 
-    // As in etcdctl, the URL scheme decides whether TLS is used. Without a scheme, TLS is used if a CA is set.
-    let has_scheme = |scheme| values::list(&options.endpoints).iter().any(|endpoint| endpoint.starts_with(scheme));
+    // As in etcdctl, the URL scheme decides whether TLS is used. Without a scheme, TLS is used if a
+    // CA is set.
+    let has_scheme = |scheme| {
+        values::list(&options.endpoints).iter().any(|endpoint| endpoint.starts_with(scheme))
+    };
     if has_scheme("https://") || cacert.is_some() && !has_scheme("http://") {
         let tls = server.and_then(|network| Some(certificates::in_use(&network.ok()?.client_tls?)));
         let (trusted, identity) = match tls {
-            // A server with a trusted CA requires a client certificate. Use the server's own, which is usually valid for client authentication too.
+            // A server with a trusted CA requires a client certificate. Use the server's own, which
+            // is usually valid for client authentication too.
             Some(files) if files.trusted_ca.is_given() => {
                 (Some(files.trusted_ca.path), Some([files.cert.path, files.key.path]))
             }
@@ -80,7 +88,8 @@ pub(super) fn find(
 
 /// Returns a URL at which this machine can reach the server.
 ///
-/// Prefers a plaintext listen address, because an advertised URL may work only from outside the container. For TLS it prefers the advertised URL, whose host is the one in the certificate.
+/// Prefers a plaintext listen address, because an advertised URL may work only from outside the
+/// container. For TLS it prefers the advertised URL, whose host is the one in the certificate.
 fn client_url(network: &NetworkSettings) -> Result<String, String> {
     let listeners = network.clients.iter().filter_map(|(addr, services)| match addr {
         ListenAddr::At(StreamAddress::Ip(addr)) if services.grpc => Some((*addr, services.scheme)),

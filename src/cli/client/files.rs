@@ -1,4 +1,5 @@
-//! Rereads a command's certificate and password files for each connection or login, so that a long-running command picks up rotated ones.
+//! Rereads a command's certificate and password files for each connection or login, so that a
+//! long-running command picks up rotated ones.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -41,7 +42,8 @@ impl<T: Clone> ReloadingValue<T> {
         Ok(ReloadingValue { read, parse, last_valid: Mutex::new((files, value)) })
     }
 
-    /// Rereads the files and returns their value. If they do not parse, returns the last valid value: a rotation may have replaced the certificate but not yet its key.
+    /// Rereads the files and returns their value. If they do not parse, returns the last valid
+    /// value: a rotation may have replaced the certificate but not yet its key.
     pub(super) fn current(&self) -> T {
         let mut last_valid = self.last_valid.lock().expect("no parser panics");
         let mut files = last_valid.0.clone();
@@ -64,7 +66,8 @@ impl<T: Clone> ReloadingValue<T> {
     }
 }
 
-/// The TLS files of a client command. Server certificates are verified against the CA file by the same rules that members use.
+/// The TLS files of a client command. Server certificates are verified against the CA file by the
+/// same rules that members use.
 pub(crate) struct TlsFiles {
     verifier: ReloadingValue<Arc<dyn ServerCertVerifier>>,
     identity: Option<ReloadingValue<Identity>>,
@@ -78,7 +81,8 @@ impl TlsFiles {
         pair: Option<[&Path; 2]>,
         server_name: Option<String>,
     ) -> Result<Arc<TlsFiles>, CliError> {
-        let identity = pair.map(|pair| ReloadingValue::load(&pair, pem::read, identity)).transpose()?;
+        let identity =
+            pair.map(|pair| ReloadingValue::load(&pair, pem::read, identity)).transpose()?;
         let verifier = ReloadingValue::load(&[cacert], pem::read, |files| {
             let (path, trusted) = &files[0];
             server_verifier(trusted).map_err(|problem| with_path(path, problem))
@@ -105,7 +109,8 @@ fn identity(files: &[LoadedFile]) -> Result<Identity, CliError> {
     let parsed = pem::private_key(key).map_err(|problem| with_path(key_file, problem))?;
     pem::check_pair(cert, parsed).map_err(|problem| with_path(cert_file, problem))?;
 
-    // tonic loads the key with rustls's process-wide crypto provider. The error only means that the provider is already installed.
+    // tonic loads the key with rustls's process-wide crypto provider. The error only means that the
+    // provider is already installed.
     let _ = crypto_provider().install_default();
     Ok(Identity::from_pem(cert, key))
 }

@@ -23,7 +23,8 @@ pub(crate) struct HttpClient {
 }
 
 impl HttpClient {
-    /// Sends a blocking GET request. Returns the status code and the start of the body, or `None` on any failure.
+    /// Sends a blocking GET request. Returns the status code and the start of the body, or `None`
+    /// on any failure.
     pub(crate) fn get(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(self.timeout))

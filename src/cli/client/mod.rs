@@ -1,4 +1,5 @@
-//! The flags that all client commands share (endpoints, timeout, TLS, user, output format), and the code that runs a command with a client built from them.
+//! The flags that all client commands share (endpoints, timeout, TLS, user, output format), and the
+//! code that runs a command with a client built from them.
 
 mod connector;
 mod etcd;
@@ -20,11 +21,11 @@ use tracing::Level;
 use crate::cli::config;
 use crate::cli::exit::{CliError, CliExitCode, note, print_stderr_at, usage};
 use crate::cli::input::environment::{
-    self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, EnvValue,
+    self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, EnvValue, KEY_ENV, SERVER_NAME_ENV,
 };
 use crate::cli::input::values;
 use crate::cli::output::{OutputFormat, escape};
-use crate::cli::quoting::{SuggestedCommand, quote, display_name};
+use crate::cli::quoting::{SuggestedCommand, display_name, quote};
 use crate::duration;
 use crate::server::LOST_MAJORITY_REMEDY;
 pub(crate) use connector::{ClientConnector, client, event_loop};
@@ -40,7 +41,8 @@ const DEFAULT_TIMEOUT: &str = "5s";
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of the extra requests that look for the cause of a failed call.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
-/// The `mokv` subcommands that error messages suggest for inspecting the cluster. This command's connection flags are added to those suggestions.
+/// The `mokv` subcommands that error messages suggest for inspecting the cluster. This command's
+/// connection flags are added to those suggestions.
 const DIAGNOSTIC_COMMANDS: [&str; 3] = ["status", "servers", "lease list"];
 
 /// The address of the cluster, the caller's identity, the time limit and the output format.
@@ -95,14 +97,20 @@ impl ClientArgs {
         }
     }
 
-    /// Fills in missing options from the `ETCDCTL_*` and `ETCD_*` environment variables, and prints a note that lists them.
+    /// Fills in missing options from the `ETCDCTL_*` and `ETCD_*` environment variables, and prints
+    /// a note that lists them.
     ///
-    /// The variables may be meant for another cluster, so commands that write or make a backup must not call this.
+    /// The variables may be meant for another cluster, so commands that write or make a backup must
+    /// not call this.
     pub(crate) fn fill_from_etcd_env(&mut self) {
         let given = (!self.endpoints.is_empty()).then(|| self.endpoints_text());
 
-        // With explicit endpoints, the variables are used only if an https:// endpoint lacks a CA. Otherwise credentials for another cluster could be sent to these endpoints.
-        if given.as_ref().is_some_and(|endpoints| !endpoints.contains("https://") || self.cacert.is_some()) {
+        // With explicit endpoints, the variables are used only if an https:// endpoint lacks a CA.
+        // Otherwise credentials for another cluster could be sent to these endpoints.
+        if given
+            .as_ref()
+            .is_some_and(|endpoints| !endpoints.contains("https://") || self.cacert.is_some())
+        {
             return;
         }
 
@@ -140,23 +148,30 @@ impl ClientArgs {
         note!("using {}", used.join(", "));
     }
 
-    /// Like [`Self::fill_from_etcd_env`], but keeps the default endpoint if a server listens there. For commands that print keys.
+    /// Like [`Self::fill_from_etcd_env`], but keeps the default endpoint if a server listens there.
+    /// For commands that print keys.
     pub(crate) fn fill_from_etcd_env_if_no_local_server(&mut self) {
-        let has_local_server = || TcpStream::connect_timeout(&DEFAULT_ENDPOINT, self.timeout).is_ok();
-        if !self.endpoints.is_empty() || self.ignored_etcd_cluster().is_some() && !has_local_server() {
+        let has_local_server =
+            || TcpStream::connect_timeout(&DEFAULT_ENDPOINT, self.timeout).is_ok();
+        if !self.endpoints.is_empty()
+            || self.ignored_etcd_cluster().is_some() && !has_local_server()
+        {
             self.fill_from_etcd_env();
         }
     }
 
-    /// Returns the cluster that the `ETCDCTL_*` or `ETCD_*` variables name, if this command has no endpoints and so uses the default one.
+    /// Returns the cluster that the `ETCDCTL_*` or `ETCD_*` variables name, if this command has no
+    /// endpoints and so uses the default one.
     fn ignored_etcd_cluster(&self) -> Option<etcd::EtcdEnvOptions> {
         let find = || etcd::find(&Vec::from_iter(std::env::vars_os()), None).ok()?;
         self.endpoints.is_empty().then(find)?
     }
 
-    /// Returns the environment variables with which `mokv` in a child process calls the same cluster as the same user.
+    /// Returns the environment variables with which `mokv` in a child process calls the same
+    /// cluster as the same user.
     ///
-    /// Returns none if the inherited environment already names another cluster. If it names another user, the user's variables are omitted.
+    /// Returns none if the inherited environment already names another cluster. If it names another
+    /// user, the user's variables are omitted.
     pub(crate) fn variables_for_command(&self) -> Vec<(&'static str, OsString)> {
         let cluster = environment::variables_for_child(&[
             (ENDPOINTS_ENV, Some(EnvValue::Text(&self.endpoints_text()))),
@@ -170,9 +185,11 @@ impl ClientArgs {
         variables
     }
 
-    /// Starts a suggested `mokv VERB` command that calls this cluster as this user. It never contains a password.
+    /// Starts a suggested `mokv VERB` command that calls this cluster as this user. It never
+    /// contains a password.
     ///
-    /// Endpoints that came from environment variables are spelled out as a flag, because the command may be pasted into a shell whose variables name another cluster.
+    /// Endpoints that came from environment variables are spelled out as a flag, because the
+    /// command may be pasted into a shell whose variables name another cluster.
     pub(crate) fn advice(&self, verb: &'static str) -> SuggestedCommand {
         self.advice_with(verb, (!self.endpoints.is_empty()).then(|| self.endpoints_text()))
     }
@@ -209,7 +226,12 @@ impl ClientArgs {
             ("key", self.key_file.as_deref().map(absolute)),
             ("tls-server-name", self.tls_server_name.clone().map(OsString::from)),
             ("user", user.map(OsString::from)),
-            ("password-file", password_file.map(absolute).filter(|path| is_readable_by_other_process(path.as_ref()))),
+            (
+                "password-file",
+                password_file
+                    .map(absolute)
+                    .filter(|path| is_readable_by_other_process(path.as_ref())),
+            ),
         ];
         let given = flags.into_iter().filter_map(|(name, value)| Some((name, value?)));
         given
@@ -217,7 +239,8 @@ impl ClientArgs {
             .mark_as_cluster_options()
     }
 
-    /// Returns whether a streaming command prints JSON. Rejects `-o table`, because a table needs all rows before it can be printed.
+    /// Returns whether a streaming command prints JSON. Rejects `-o table`, because a table needs
+    /// all rows before it can be printed.
     pub(crate) fn streams_json(&self) -> Result<bool, CliError> {
         if self.output == Some(OutputFormat::Table) {
             return Err(usage!("this command prints no table; use -o plain or -o json"));
@@ -234,7 +257,8 @@ impl ClientArgs {
         self.run_with_connector(|client, _| work(client))
     }
 
-    /// Like [`Self::run`], but also passes the connector, so that `work` can create more clients without another password prompt.
+    /// Like [`Self::run`], but also passes the connector, so that `work` can create more clients
+    /// without another password prompt.
     pub(crate) fn run_with_connector<F, Fut>(&self, work: F) -> Result<(), CliError>
     where
         F: FnOnce(Client, ClientConnector) -> Fut,
@@ -246,7 +270,9 @@ impl ClientArgs {
         })
     }
 
-    /// Returns the client options. The connect timeout grows with `--timeout`, so that a distant member can be reached. It is capped, because a write waits that long for a machine that is down before it tries the next member.
+    /// Returns the client options. The connect timeout grows with `--timeout`, so that a distant
+    /// member can be reached. It is capped, because a write waits that long for a machine that is
+    /// down before it tries the next member.
     fn options(&self) -> Options {
         let defaults = Options::default();
         let connect_timeout =
@@ -263,7 +289,8 @@ impl ClientArgs {
             return Err(usage!("--endpoints is empty; give HOST:PORT"));
         }
 
-        // An empty variable, as from `MOKV_ENDPOINTS=$UNSET`, was meant to name a remote cluster. Do not fall back to the local server.
+        // An empty variable, as from `MOKV_ENDPOINTS=$UNSET`, was meant to name a remote cluster.
+        // Do not fall back to the local server.
         if self.endpoints.is_empty() && std::env::var_os(ENDPOINTS_ENV).is_some() {
             return Err(usage!(
                 "{ENDPOINTS_ENV} is empty; set it to HOST:PORT, or give --endpoints={DEFAULT_ENDPOINT} for this machine"
@@ -319,22 +346,28 @@ impl ClientArgs {
     ) -> Result<(), CliError> {
         Err(self.with_advice(match result {
             Ok(()) => return Ok(()),
-            Err(CliError::Client(error)) if CliExitCode::from(&error) == CliExitCode::Unavailable => {
+            Err(CliError::Client(error))
+                if CliExitCode::from(&error) == CliExitCode::Unavailable =>
+            {
                 self.diagnose(error, client).await
             }
             Err(error) => error,
         }))
     }
 
-    /// Adds this command's connection flags to the commands that `error` suggests, and a hint if the login failed.
+    /// Adds this command's connection flags to the commands that `error` suggests, and a hint if
+    /// the login failed.
     fn with_advice(&self, error: CliError) -> CliError {
         let (exit, original, mut advice) = error.parts();
         let cause = DIAGNOSTIC_COMMANDS.into_iter().fold(original.clone(), |cause, verb| {
-            cause
-                .replace(&format!("`{}`", SuggestedCommand::local(verb)), &format!("`{}`", self.advice(verb)))
+            cause.replace(
+                &format!("`{}`", SuggestedCommand::local(verb)),
+                &format!("`{}`", self.advice(verb)),
+            )
         });
 
-        let login_hint = self.user.login_failure_hint().filter(|_| exit == CliExitCode::Unauthenticated);
+        let login_hint =
+            self.user.login_failure_hint().filter(|_| exit == CliExitCode::Unauthenticated);
         if cause == original && login_hint.is_none() {
             return error;
         }
@@ -346,22 +379,28 @@ impl ClientArgs {
     async fn diagnose(&self, error: mokv_client::Error, client: &Client) -> CliError {
         let mut statuses = fetch_statuses(client, self.endpoints()).await;
         if statuses.is_empty()
-            && let Some(etcd::EtcdEnvOptions { endpoints, source, .. }) = self.ignored_etcd_cluster()
+            && let Some(etcd::EtcdEnvOptions { endpoints, source, .. }) =
+                self.ignored_etcd_cluster()
         {
-            let endpoints = reject_userinfo(&endpoints).map_or("HOST:PORT".to_owned(), display_name);
+            let endpoints =
+                reject_userinfo(&endpoints).map_or("HOST:PORT".to_owned(), display_name);
             let advice = format!(
                 "this command ignores {source}; for that cluster, give --endpoints {endpoints}"
             );
             return CliError::Unreachable(format!("{error}; {advice}"));
         }
 
-        // The endpoints may be partitioned from a healthy majority, so ask the other members before reporting a lost majority.
+        // The endpoints may be partitioned from a healthy majority, so ask the other members before
+        // reporting a lost majority.
         if has_lost_majority(&statuses)
             && let Ok(Ok(members)) = timeout(DIAGNOSIS_TIMEOUT, client.servers()).await
         {
             let cluster = statuses[0].cluster_id.clone();
-            let others =
-                self::fetch_statuses(client, members.into_iter().map(|member| member.rpc_addr).collect()).await;
+            let others = self::fetch_statuses(
+                client,
+                members.into_iter().map(|member| member.rpc_addr).collect(),
+            )
+            .await;
             statuses.extend(others.into_iter().filter(|status| status.cluster_id == cluster));
         }
 
@@ -372,7 +411,8 @@ impl ClientArgs {
     }
 }
 
-/// Returns whether a later process could read `path` too. That excludes pipes, which this process has drained, and paths that refer to its own file descriptors.
+/// Returns whether a later process could read `path` too. That excludes pipes, which this process
+/// has drained, and paths that refer to its own file descriptors.
 fn is_readable_by_other_process(path: &Path) -> bool {
     path.is_file() && !["/dev/stdin", "/dev/fd", "/proc"].iter().any(|own| path.starts_with(own))
 }
@@ -390,7 +430,8 @@ async fn fetch_statuses(client: &Client, addrs: Vec<String>) -> Vec<Status> {
     responses.into_iter().flatten().flatten().collect()
 }
 
-/// Returns whether at least one of these members cannot reach a majority, and none of them reports a leader.
+/// Returns whether at least one of these members cannot reach a majority, and none of them reports
+/// a leader.
 pub(crate) fn has_lost_majority<'a>(
     statuses: impl IntoIterator<Item = &'a Status> + Clone,
 ) -> bool {
@@ -398,16 +439,19 @@ pub(crate) fn has_lost_majority<'a>(
         && statuses.into_iter().all(|status| status.leader.is_empty())
 }
 
-/// Returns the error message, with the remedy, for a cluster for which [`has_lost_majority`] is true.
+/// Returns the error message, with the remedy, for a cluster for which [`has_lost_majority`] is
+/// true.
 pub(crate) fn lost_majority_message<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> String {
-    let format_note =
-        |status: &Status| format!("; on {}: {}", quote(&status.name), escape(status.unready_caveat.as_bytes()));
+    let format_note = |status: &Status| {
+        format!("; on {}: {}", quote(&status.name), escape(status.unready_caveat.as_bytes()))
+    };
     let notes = statuses.into_iter().filter(|status| !status.unready_caveat.is_empty());
     let notes = String::from_iter(notes.map(format_note));
     format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{notes}")
 }
 
-/// Logs in, and fails if the cluster rejects the credentials. For commands whose calls need no user, and so would not notice a wrong password.
+/// Logs in, and fails if the cluster rejects the credentials. For commands whose calls need no
+/// user, and so would not notice a wrong password.
 pub(crate) async fn check_credentials(client: &Client) -> Result<(), CliError> {
     match client.log_in().await {
         Err(error) if error.is_unauthenticated() => Err(error.into()),

@@ -1,6 +1,7 @@
 //! The `--from*` flags, which name a second cluster from which a command reads.
 //!
-//! They have no environment variables and inherit nothing from the main cluster's flags, so that one cluster's password is never sent to the other.
+//! They have no environment variables and inherit nothing from the main cluster's flags, so that
+//! one cluster's password is never sent to the other.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use super::user;
 use crate::cli::exit::{CliError, usage};
 use crate::cli::input::password::{self, SecretText};
 use crate::cli::input::values;
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 
 // The address of the source cluster, and the caller's identity there.
 #[derive(Debug, clap::Args)]
@@ -49,7 +50,9 @@ impl SourceClusterArgs {
         if endpoints.is_empty() {
             return Err(usage!("--from is empty; give HOST:PORT"));
         }
-        if self.from_cacert.is_none() && endpoints.iter().any(|endpoint| endpoint.starts_with("https://")) {
+        if self.from_cacert.is_none()
+            && endpoints.iter().any(|endpoint| endpoint.starts_with("https://"))
+        {
             return Err(usage!("--from has an https:// URL; give its CA in --from-cacert"));
         }
 

@@ -1,4 +1,5 @@
-//! Determines a client's user name and password from flags, environment variables, a file or a prompt.
+//! Determines a client's user name and password from flags, environment variables, a file or a
+//! prompt.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -7,9 +8,9 @@ use mokv_client::Credentials;
 
 use super::files::ReloadingValue;
 use crate::cli::exit::{CliError, usage};
-use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, EnvValue};
+use crate::cli::input::environment::{self, EnvValue, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV};
 use crate::cli::input::password::{self, SecretText, parse_password};
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 
 // The user as which a command makes its calls.
 #[derive(Clone, Debug, clap::Args)]
@@ -37,7 +38,8 @@ enum PasswordSource<'a> {
 impl UserArgs {
     /// Returns the credentials for the cluster at `endpoints`, or `None` without a user.
     pub(super) fn credentials(&self, endpoints: &str) -> Result<Option<Credentials>, CliError> {
-        let chosen = self.select_credentials(is_from_env).map_err(|why| CliError::Usage(why.to_owned()))?;
+        let chosen =
+            self.select_credentials(is_from_env).map_err(|why| CliError::Usage(why.to_owned()))?;
         let Some((name, password)) = chosen else { return Ok(None) };
         let password = match password {
             PasswordSource::Given(password) => Ok(password.to_owned()),
@@ -47,7 +49,8 @@ impl UserArgs {
         Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
     }
 
-    /// Sets the user and the password, unless a user, password or password file is already set. Returns whether it set them.
+    /// Sets the user and the password, unless a user, password or password file is already set.
+    /// Returns whether it set them.
     pub(super) fn set_if_missing(&mut self, user: String, password: Option<String>) -> bool {
         let is_missing =
             self.user.is_none() && self.password.is_none() && self.password_file.is_none();
@@ -58,7 +61,8 @@ impl UserArgs {
         is_missing
     }
 
-    /// Returns the environment variables that pass this user to a child process. A password typed at the prompt is omitted, so the variables reveal no more than this process's command line.
+    /// Returns the environment variables that pass this user to a child process. A password typed
+    /// at the prompt is omitted, so the variables reveal no more than this process's command line.
     pub(super) fn variables_for_command(&self) -> Option<Vec<(&'static str, OsString)>> {
         let (name, password) = self.select_credentials(is_from_env).ok()??;
         let (text, file) = match password {
@@ -67,15 +71,21 @@ impl UserArgs {
             PasswordSource::Prompt => (None, None),
         };
         let name = Some(EnvValue::Text(name));
-        environment::variables_for_child(&[(USER_ENV, name), (PASSWORD_ENV, text), (PASSWORD_FILE_ENV, file)])
+        environment::variables_for_child(&[
+            (USER_ENV, name),
+            (PASSWORD_ENV, text),
+            (PASSWORD_FILE_ENV, file),
+        ])
     }
 
-    /// Returns the user name and the password file to put into a suggested command, which must never contain a password.
+    /// Returns the user name and the password file to put into a suggested command, which must
+    /// never contain a password.
     pub(super) fn for_advice(&self) -> (Option<&str>, Option<&Path>) {
         // `plain_name` omits a name with a colon, because it may have been meant as NAME:PASSWORD.
         match self.select_credentials(is_from_env) {
             Ok(Some((_, PasswordSource::File(path)))) => (self.plain_name(), Some(path)),
-            // If the user comes from MOKV_USER, do not suggest `--user`: it would override the variable, and a password in it.
+            // If the user comes from MOKV_USER, do not suggest `--user`: it would override the
+            // variable, and a password in it.
             Ok(Some(_)) if !self.is_user_from_env() => (self.plain_name(), None),
             _ => (None, None),
         }
@@ -87,7 +97,8 @@ impl UserArgs {
         (!name.contains(':')).then_some(name)
     }
 
-    /// Returns a hint for a failed login if `MOKV_USER` looks like NAME:PASSWORD but was taken whole as the name, because a password was also set elsewhere.
+    /// Returns a hint for a failed login if `MOKV_USER` looks like NAME:PASSWORD but was taken
+    /// whole as the name, because a password was also set elsewhere.
     pub(super) fn login_failure_hint(&self) -> Option<String> {
         let (name, _) = self.select_credentials(is_from_env).ok()??;
         (name.contains(':') && self.is_user_from_env()).then(|| {
@@ -115,14 +126,12 @@ impl UserArgs {
         &self,
         is_from_env: impl Fn(&str, &OsStr) -> bool,
     ) -> Result<Option<(&str, PasswordSource<'_>)>, &'static str> {
-        let text = self
-            .password
-            .as_ref()
-            .map(|SecretText(password)| (is_from_env(PASSWORD_ENV, password.as_ref()), PasswordSource::Given(password)));
-        let file = self
-            .password_file
-            .as_deref()
-            .map(|path| (is_from_env(PASSWORD_FILE_ENV, path.as_ref()), PasswordSource::File(path)));
+        let text = self.password.as_ref().map(|SecretText(password)| {
+            (is_from_env(PASSWORD_ENV, password.as_ref()), PasswordSource::Given(password))
+        });
+        let file = self.password_file.as_deref().map(|path| {
+            (is_from_env(PASSWORD_FILE_ENV, path.as_ref()), PasswordSource::File(path))
+        });
         let (from_env, from_flags): (Vec<_>, Vec<_>) =
             [text, file].into_iter().flatten().partition(|(is_from_env, _)| *is_from_env);
 
@@ -130,7 +139,8 @@ impl UserArgs {
             let problem = "a password needs its user; give --user";
             return if from_flags.is_empty() { Ok(None) } else { Err(problem) };
         };
-        let inline = user.split_once(':').map(|(name, password)| (name, PasswordSource::Given(password)));
+        let inline =
+            user.split_once(':').map(|(name, password)| (name, PasswordSource::Given(password)));
         let inline_flag = inline.filter(|_| !is_from_env(USER_ENV, user.as_ref()));
 
         let chosen = match (&from_flags[..], inline_flag, &from_env[..]) {
@@ -152,7 +162,8 @@ impl UserArgs {
     }
 }
 
-/// Returns whether the environment variable `name` has `value`. An option with that value is assumed to come from the variable rather than from a flag.
+/// Returns whether the environment variable `name` has `value`. An option with that value is
+/// assumed to come from the variable rather than from a flag.
 fn is_from_env(name: &str, value: &OsStr) -> bool {
     std::env::var_os(name).is_some_and(|env_value| env_value == value)
 }

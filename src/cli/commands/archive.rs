@@ -1,6 +1,9 @@
-//! Runs and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and `prune`.
+//! Runs and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and
+//! `prune`.
 //!
-//! A closed pipe on stdout counts as success. So these commands return a problem in the archive in preference to an output error. Otherwise `verify | head` would exit with 0 for a corrupt archive.
+//! A closed pipe on stdout counts as success. So these commands return a problem in the archive in
+//! preference to an output error. Otherwise `verify | head` would exit with 0 for a corrupt
+//! archive.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,24 +16,27 @@ use serde_json::{Value, json};
 
 use super::watch::json_pair;
 use crate::backup::archive::{
-    TimelineCatalog, ArchivedRevision, ArchiveError, KeyValue, TimedRevision, RestorePoint, ExpiredTimeline, SegmentSlice, PruneOptions, PruneOutcome, PruneInitiator, ArchiveReader,
-    ArchiveVerifyReport,
+    ArchiveError, ArchiveReader, ArchiveVerifyReport, ArchivedRevision, ExpiredTimeline, KeyValue,
+    PruneInitiator, PruneOptions, PruneOutcome, RestorePoint, SegmentSlice, TimedRevision,
+    TimelineCatalog,
 };
 use crate::cli::archive::run::{self, RunArgs};
 use crate::cli::archive::{ArchiveHandle, LocalHost, for_client, messages};
 use crate::cli::exit::{CliError, note, warning};
-use crate::cli::input::point_in_time::{self, rfc_3339, format_local_time};
+use crate::cli::input::point_in_time::{self, format_local_time, rfc_3339};
 use crate::cli::output::{OutputFormat, OutputPrinter, escape, print_with};
 use crate::cli::quoting::quote;
 use crate::duration;
 
-/// If one revision deletes more keys than this, `archive log` prints one summary line instead of a line for each key.
+/// If one revision deletes more keys than this, `archive log` prints one summary line instead of a
+/// line for each key.
 const MAX_LISTED_DELETES: usize = 10;
 /// `archive log` truncates each value to this many bytes in its plain output.
 const MAX_DISPLAYED_VALUE_BYTES: usize = 100;
 
 const NO_BASE_MESSAGE: &str = "the archive has no base yet";
-/// The state that `archive status` prints for revisions that can be restored only by replaying the log across a reconnect of the archiver.
+/// The state that `archive status` prints for revisions that can be restored only by replaying the
+/// log across a reconnect of the archiver.
 const RECONNECT_STATE: &str = "seam";
 
 const RUN_HELP: &str = "\
@@ -171,7 +177,9 @@ fn status(args: &ArchiveStatusArgs) -> Result<(), CliError> {
     {
         warning!("{problem}");
     }
-    if let Some(warning) = reader.choose(None).and_then(|catalog| messages::outlasted_warning(&reader, catalog)) {
+    if let Some(warning) =
+        reader.choose(None).and_then(|catalog| messages::outlasted_warning(&reader, catalog))
+    {
         warning!("{warning}");
     }
 
@@ -180,7 +188,9 @@ fn status(args: &ArchiveStatusArgs) -> Result<(), CliError> {
         let loss =
             archive.failed(format!("{loss}; run `{}`", archive.location.advice("archive verify")));
 
-        // A lost object fails the command only in a timeline that has not expired, and only without `--max-age`. An expired timeline stays until the operator deletes it, and must not keep failing the check of the current one.
+        // A lost object fails the command only in a timeline that has not expired, and only without
+        // `--max-age`. An expired timeline stays until the operator deletes it, and must not keep
+        // failing the check of the current one.
         if args.max_age.is_none() && !expired.contains_key(&catalog.timeline.number) {
             return Err(loss);
         }
@@ -194,9 +204,15 @@ fn status(args: &ArchiveStatusArgs) -> Result<(), CliError> {
     printed
 }
 
-/// Fails if the newest restorable time in the archive is older than `max_age`, or lies in the future.
-fn check_age(archive: &ArchiveHandle, reader: &ArchiveReader, max_age: Duration) -> Result<(), CliError> {
-    let (timeline, time_ms, age_ms) = reader.age().ok_or_else(|| archive.failed(NO_BASE_MESSAGE))?;
+/// Fails if the newest restorable time in the archive is older than `max_age`, or lies in the
+/// future.
+fn check_age(
+    archive: &ArchiveHandle,
+    reader: &ArchiveReader,
+    max_age: Duration,
+) -> Result<(), CliError> {
+    let (timeline, time_ms, age_ms) =
+        reader.age().ok_or_else(|| archive.failed(NO_BASE_MESSAGE))?;
     let problem = match age_ms {
         Some(age_ms) if Duration::from_millis(age_ms) <= max_age => return Ok(()),
         Some(age_ms) => {
@@ -210,9 +226,12 @@ fn check_age(archive: &ArchiveHandle, reader: &ArchiveReader, max_age: Duration)
     )))
 }
 
-/// Returns the timelines of `listed` that have expired and that only the operator can delete, by number. Expiry depends on the other timelines too, so `all` must contain at least the end of every timeline.
+/// Returns the timelines of `listed` that have expired and that only the operator can delete, by
+/// number. Expiry depends on the other timelines too, so `all` must contain at least the end of
+/// every timeline.
 fn find_expired(listed: &ArchiveReader, all: &ArchiveReader) -> BTreeMap<u32, ExpiredTimeline> {
-    let found = listed.catalogs.iter().filter_map(|catalog| ExpiredTimeline::of(catalog, &all.catalogs));
+    let found =
+        listed.catalogs.iter().filter_map(|catalog| ExpiredTimeline::of(catalog, &all.catalogs));
 
     found.map(|expired| (expired.timeline, expired)).collect()
 }
@@ -223,21 +242,29 @@ fn warn_about_expired<'a>(archive: &ArchiveHandle, all: impl Iterator<Item = &'a
     }
 }
 
-/// Divides a timeline into the rows of `archive status`, each with its state and its first and last revision. Each restorable span is followed by the revisions that lie behind a reconnect point, and then by the hole before the next span. Empty ranges are left out.
+/// Divides a timeline into the rows of `archive status`, each with its state and its first and last
+/// revision. Each restorable span is followed by the revisions that lie behind a reconnect point,
+/// and then by the hole before the next span. Empty ranges are left out.
 fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevision, TimedRevision)> {
     let mut ranges = Vec::new();
     for (index, span) in catalog.spans.iter().enumerate() {
         ranges.push(("restorable", span.first, span.last));
 
-        // The gap after this span ends before the next span or, after the last one, at the end of the log that no base backup reaches.
+        // The gap after this span ends before the next span or, after the last one, at the end of
+        // the log that no base backup reaches.
         let next = catalog.spans.get(index + 1).map(|next_span| next_span.first);
-        let end = next.map(|next_first| TimedRevision { revision: next_first.revision.saturating_sub(1), ..next_first });
+        let end = next.map(|next_first| TimedRevision {
+            revision: next_first.revision.saturating_sub(1),
+            ..next_first
+        });
         let Some(end) = end.or(catalog.unreachable_end()) else { break };
 
         // The start of the gap may be restorable by replaying across a reconnect point.
-        let crossed = catalog.replay_path(span.last.revision + 1).map_or(span.last, |path| path.last);
+        let crossed =
+            catalog.replay_path(span.last.revision + 1).map_or(span.last, |path| path.last);
         let crossed = std::cmp::min_by_key(end, crossed, |bound| bound.revision);
-        for (state, before, last) in [(RECONNECT_STATE, span.last, crossed), ("hole", crossed, end)] {
+        for (state, before, last) in [(RECONNECT_STATE, span.last, crossed), ("hole", crossed, end)]
+        {
             let first = TimedRevision { revision: before.revision + 1, ..before };
             ranges.extend((first.revision <= last.revision).then_some((state, first, last)));
         }
@@ -265,7 +292,14 @@ fn print_status(
                 "state": state, "first": first, "last": last, "from": rfc_3339(from), "to": rfc_3339(to),
             }));
             let [number, first, last] = [number.into(), first, last].map(|value| value.to_string());
-            rows.push([number, state.to_owned(), first, last, format_local_time(from), format_local_time(to)]);
+            rows.push([
+                number,
+                state.to_owned(),
+                first,
+                last,
+                format_local_time(from),
+                format_local_time(to),
+            ]);
         }
 
         let is_expired = expired.contains_key(&number);
@@ -307,11 +341,14 @@ fn prune(args: &ArchivePruneArgs) -> Result<(), CliError> {
     let archive = ArchiveHandle::open(&args.url)?;
     archive.timelines(args.timeline)?;
     let by = PruneInitiator::Operator(args.timeline);
-    let policy = PruneOptions { initiator: by, retention_ms: args.retention, is_dry_run: args.dry_run };
-    let outcomes =
-        crate::backup::archive::prune(&archive.bucket, policy).map_err(|error| archive.failed(error))?;
+    let policy =
+        PruneOptions { initiator: by, retention_ms: args.retention, is_dry_run: args.dry_run };
+    let outcomes = crate::backup::archive::prune(&archive.bucket, policy)
+        .map_err(|error| archive.failed(error))?;
 
-    if let [PruneOutcome { timeline, blocking_retention_ms: Some(stored_ms), corruption, .. }] = &outcomes[..] {
+    if let [PruneOutcome { timeline, blocking_retention_ms: Some(stored_ms), corruption, .. }] =
+        &outcomes[..]
+    {
         let problem = match corruption {
             Some(corruption) => format!("{corruption}; timeline {timeline} was kept"),
             None => format!(
@@ -324,12 +361,16 @@ fn prune(args: &ArchivePruneArgs) -> Result<(), CliError> {
         return Err(archive.failed(problem));
     }
 
-    let (done, skipped): (Vec<_>, Vec<_>) = outcomes.iter().partition(|outcome| outcome.retention_ms.is_some());
+    let (done, skipped): (Vec<_>, Vec<_>) =
+        outcomes.iter().partition(|outcome| outcome.retention_ms.is_some());
     let printed = print_lines(done.iter().map(|pruned| messages::pruned(pruned, args.dry_run)));
     for pruned in &skipped {
         warning!("{}", messages::pruned(pruned, args.dry_run));
     }
-    warn_about_expired(&archive, outcomes.iter().filter_map(|pruned| pruned.expired_timeline.as_ref()));
+    warn_about_expired(
+        &archive,
+        outcomes.iter().filter_map(|pruned| pruned.expired_timeline.as_ref()),
+    );
 
     if let Some(corruption) = outcomes.iter().find_map(|outcome| outcome.corruption.as_ref()) {
         return Err(archive.failed(format!("{corruption}; earlier objects were kept")));
@@ -356,7 +397,8 @@ fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
         }
         catalog.verify(&LocalHost, &mut verified).map_err(|error| archive.failed(error))?;
 
-        // A log without a base backup counts as a loss, unless its timeline has expired. No archiver will ever store that base backup, so the error could not be fixed.
+        // A log without a base backup counts as a loss, unless its timeline has expired. No
+        // archiver will ever store that base backup, so the error could not be fixed.
         if let Some(end) = catalog.unreachable_end()
             && !is_expired
         {
@@ -365,9 +407,13 @@ fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
         }
 
         // Test each range behind a reconnect point by assembling the state at its last revision.
-        for (_, _, last) in revision_ranges(catalog).into_iter().filter(|range| range.0 == RECONNECT_STATE) {
+        for (_, _, last) in
+            revision_ranges(catalog).into_iter().filter(|range| range.0 == RECONNECT_STATE)
+        {
             let at = Some(RestorePoint::Revision(last.revision));
-            if let Err(why) = catalog.locate(at).and_then(|point| catalog.backup(&point, &LocalHost)) {
+            if let Err(why) =
+                catalog.locate(at).and_then(|point| catalog.backup(&point, &LocalHost))
+            {
                 warning!("{}", listing.unrestorable_error(at, why));
             }
         }
@@ -385,7 +431,8 @@ fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
 }
 
 impl ArchiveLogArgs {
-    /// Rejects options that cannot be served, such as an empty key or a reversed range. These would print an empty list, which wrongly suggests that nothing changed.
+    /// Rejects options that cannot be served, such as an empty key or a reversed range. These would
+    /// print an empty list, which wrongly suggests that nothing changed.
     fn check(&self) -> Result<(), CliError> {
         let is_reversed = match (self.since, self.until) {
             (Some(RestorePoint::Revision(since)), Some(RestorePoint::Revision(until)))
@@ -404,10 +451,13 @@ impl ArchiveLogArgs {
         Err(CliError::Usage(why.to_owned()))
     }
 
-    /// Returns whether `part` is a hole in the log that may hide changes between `--since` and `--until`. The times of a hole say when the archiver discovered it, not when the missing changes happened.
+    /// Returns whether `part` is a hole in the log that may hide changes between `--since` and
+    /// `--until`. The times of a hole say when the archiver discovered it, not when the missing
+    /// changes happened.
     fn is_relevant_hole(&self, part: &SegmentSlice) -> bool {
         let extent = part.segment.header.extent;
-        let is_before = matches!(self.since, Some(RestorePoint::Time(since)) if extent.to_ms < since);
+        let is_before =
+            matches!(self.since, Some(RestorePoint::Time(since)) if extent.to_ms < since);
         let is_after = self.until.is_some_and(|until| match until {
             RestorePoint::Revision(until) => part.first_revision > until,
             RestorePoint::Time(until) => extent.complete_until_ms >= until,
@@ -465,13 +515,15 @@ fn log(args: &ArchiveLogArgs) -> Result<(), CliError> {
     loss.map_or(Ok(()), |loss| Err(archive.failed(format!("the list is incomplete: {loss}"))))
 }
 
-/// Prints the changes in one part of the log that match the key and the range of `args`. Returns false once `--until` is reached, so that the caller stops reading.
+/// Prints the changes in one part of the log that match the key and the range of `args`. Returns
+/// false once `--until` is reached, so that the caller stops reading.
 fn print_segment_slice(
     printer: &mut OutputPrinter<impl Write>,
     args: &ArchiveLogArgs,
     SegmentSlice { segment, first_revision: first, changes, .. }: SegmentSlice,
 ) -> Result<bool, CliError> {
-    // Orders a change relative to `--since` or `--until`. A missing bound compares as equal, so it excludes nothing.
+    // Orders a change relative to `--since` or `--until`. A missing bound compares as equal, so it
+    // excludes nothing.
     let compare = |revision: u64, time_ms: u64, point: Option<RestorePoint>| {
         point.map_or(std::cmp::Ordering::Equal, |point| match point {
             RestorePoint::Revision(other) => revision.cmp(&other),
@@ -495,7 +547,8 @@ fn print_segment_slice(
         }
     }
 
-    // Continue if the next revision is within `--until`. Its time is not known yet, so 0 stands in for it.
+    // Continue if the next revision is within `--until`. Its time is not known yet, so 0 stands in
+    // for it.
     Ok(compare(last + 1, 0, args.until).is_le())
 }
 

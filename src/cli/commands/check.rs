@@ -1,6 +1,7 @@
 //! Checks that every endpoint serves by itself: `mokv check`.
 //!
-//! Other commands choose the best member for a call, so they succeed as long as any member serves. `mokv check` instead creates one client per endpoint, which calls no other member.
+//! Other commands choose the best member for a call, so they succeed as long as any member serves.
+//! `mokv check` instead creates one client per endpoint, which calls no other member.
 
 use std::time::Instant;
 
@@ -66,7 +67,8 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
     })
 }
 
-/// Fails if the key has a value, so that user data is not overwritten. A value left by an interrupted check is accepted.
+/// Fails if the key has a value, so that user data is not overwritten. A value left by an
+/// interrupted check is accepted.
 async fn ensure_key_unused(client: &Client, key: &str) -> Result<(), CliError> {
     let port_in = |value: &[u8]| {
         let endpoint = str::from_utf8(value).ok()?.strip_prefix(VALUE_PREFIX)?.trim();

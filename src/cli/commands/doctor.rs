@@ -9,7 +9,7 @@ use crate::cli::config::{self, ResolvedSettings, ServeArgs};
 use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::output::{OutputFormat, OutputPrinter};
 use crate::server::ServerSettings;
-use crate::server::preflight::{self, PreflightCheck, StartKind, OtherFiles, CheckResult};
+use crate::server::preflight::{self, CheckResult, OtherFiles, PreflightCheck, StartKind};
 
 const HELP: &str = "\
 With etcd's flags, examines the server that `mokv etcd` would start, and says so in its first line: \
@@ -42,14 +42,16 @@ pub(super) struct ExaminedServer {
     files: OtherFiles,
 }
 
-/// Rewrites `mokv doctor FLAGS` to `mokv doctor etcd FLAGS` if `FLAGS` parse as flags of etcd. Otherwise returns `None`.
+/// Rewrites `mokv doctor FLAGS` to `mokv doctor etcd FLAGS` if `FLAGS` parse as flags of etcd.
+/// Otherwise returns `None`.
 pub(crate) fn insert_etcd_word(words: &[OsString]) -> Option<Vec<OsString>> {
     let (command, flags) = words.split_at_checked(2).filter(|split| split.0[1] == "doctor")?;
     EtcdFlags::from_words(flags).ok()??;
     Some([command, &["etcd".into()], flags].concat())
 }
 
-/// Resolves the settings to examine: those of `mokv serve`, or those of `mokv etcd` if etcd's `flags` or `ETCD_*` variables are given.
+/// Resolves the settings to examine: those of `mokv serve`, or those of `mokv etcd` if etcd's
+/// `flags` or `ETCD_*` variables are given.
 ///
 /// The variables are ignored if an option of `mokv serve` already identifies a server.
 pub(super) fn resolve_server(
@@ -57,7 +59,8 @@ pub(super) fn resolve_server(
     flags: &[OsString],
     env: &[(OsString, OsString)],
 ) -> Result<ExaminedServer, CliError> {
-    let variable = |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.clone());
+    let variable =
+        |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.clone());
     let mut sources = etcd::variables(env);
     let serve_option = serve.server_identifying_origin(&variable)?;
     let mut files =
@@ -67,8 +70,10 @@ pub(super) fn resolve_server(
     if flags.is_empty() && (sources.is_empty() || serve_option.is_some()) {
         let ResolvedSettings { settings, warnings, .. } = config::resolve_with(serve, &variable)?;
         let source = serve_option.filter(|_| !sources.is_empty()).map(|serve_option| {
-            let detail =
-                format!("those of `mokv serve`, because of {serve_option}; ignored: {}", sources.join(", "));
+            let detail = format!(
+                "those of `mokv serve`, because of {serve_option}; ignored: {}",
+                sources.join(", ")
+            );
             check(
                 CheckResult::Warn,
                 detail,
@@ -95,7 +100,12 @@ pub(super) fn resolve_server(
     }
     let sources = if sources.is_empty() { "its defaults".to_owned() } else { sources.join(", ") };
     let detail = format!("those of `mokv etcd`, from {sources}");
-    Ok(ExaminedServer { settings, source: Some(check(CheckResult::Ok, detail, None)), warnings, files })
+    Ok(ExaminedServer {
+        settings,
+        source: Some(check(CheckResult::Ok, detail, None)),
+        warnings,
+        files,
+    })
 }
 
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {

@@ -17,7 +17,8 @@ use crate::cli::exit::CliError;
 use crate::cli::output::{OutputFormat, escape, json_value, print_rows};
 use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
 
-/// The bounds of the number of entries requested per page, which adapts to the link's speed. The upper bound is also the server's limit.
+/// The bounds of the number of entries requested per page, which adapts to the link's speed. The
+/// upper bound is also the server's limit.
 const PAGE_ENTRIES: RangeInclusive<usize> = 256..=8192;
 /// A server also ends a page once its names total this many bytes per requested entry.
 const NAME_BYTES_PER_ENTRY: usize = 128;
@@ -52,7 +53,8 @@ pub(crate) struct DuArgs {
     client: ClientArgs,
 }
 
-/// The memory usage of a folder (a key prefix that ends in the separator), with its largest entries.
+/// The memory usage of a folder (a key prefix that ends in the separator), with its largest
+/// entries.
 #[derive(Default)]
 struct FolderUsage {
     /// The largest entries so far. The next page may add more keys to the last one.
@@ -106,7 +108,10 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
 }
 
 /// Returns the prefix quotas that cover any key under the request's prefix, the fullest first.
-async fn fetch_quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, Error> {
+async fn fetch_quotas(
+    client: &Client,
+    mut request: BrowseRequest,
+) -> Result<Vec<BrowseQuota>, Error> {
     // Only the quotas are needed, so limit the listing to a single key.
     request.set_grouping(Grouping::Keys);
     request.with_quotas = true;
@@ -147,7 +152,8 @@ async fn measure(
     }
 }
 
-/// Like [`measure`], for etcd. etcd has no call that reports sizes, so this reads all keys and values.
+/// Like [`measure`], for etcd. etcd has no call that reports sizes, so this reads all keys and
+/// values.
 async fn measure_etcd(
     client: &Client,
     request: &BrowseRequest,
@@ -165,12 +171,14 @@ async fn measure_etcd(
     Ok(folder)
 }
 
-/// Returns an entry that counts only `pair`, named for the subfolder that contains it, or else for the key.
+/// Returns an entry that counts only `pair`, named for the subfolder that contains it, or else for
+/// the key.
 fn entry_of(
     pair: &KeyValue,
     BrowseRequest { prefix, separator, .. }: &BrowseRequest,
 ) -> BrowseEntry {
-    let separator_at = pair.key[prefix.len()..].windows(separator.len()).position(|window| window == separator);
+    let separator_at =
+        pair.key[prefix.len()..].windows(separator.len()).position(|window| window == separator);
     let name_bytes = separator_at.map_or(pair.key.len(), |at| prefix.len() + at + separator.len());
     let size_bytes = pair.key.len() + pair.value.len();
 
@@ -234,7 +242,8 @@ fn print(
         })
     };
     let mut json = sizes(&folder.total, "prefix", prefix);
-    json["entries"] = Value::from_iter(folder.entries.iter().map(|entry| sizes(entry, "name", &entry.name)));
+    json["entries"] =
+        Value::from_iter(folder.entries.iter().map(|entry| sizes(entry, "name", &entry.name)));
     if let Some(LeasesAndQuotas { leases, quotas }) = extras {
         json["history_bytes"] = folder.history_bytes.into();
         json["leases"] = (*leases).into();
@@ -255,7 +264,8 @@ fn table(folder: &FolderUsage, extras: Option<&LeasesAndQuotas>) -> Vec<[String;
     let size = |bytes: u64| HumanBytes(bytes).to_string();
     let none = String::new;
     let row = |entry: &BrowseEntry, name: &str| {
-        let [memory, length, charge] = [entry.memory_bytes, entry.size_bytes, charge_bytes(entry)].map(size);
+        let [memory, length, charge] =
+            [entry.memory_bytes, entry.size_bytes, charge_bytes(entry)].map(size);
         [memory, length, entry.keys.to_string(), charge, name.to_owned()]
     };
     let mut rows = Vec::from_iter(entries.iter().map(|entry| row(entry, &escape(&entry.name))));

@@ -11,17 +11,18 @@ use std::process::Command;
 use mokv_client::{Client, RangeRequest};
 use tempfile::TempDir;
 
-use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
 use super::kv::print_written;
+use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, CliExitCode, failed, note, usage};
-use crate::cli::file::{with_path, in_temporary_directory};
+use crate::cli::file::{in_temporary_directory, with_path};
 use crate::cli::output::print_with;
-use crate::cli::process::job::{ProcessGroupMode, ChildJob};
+use crate::cli::process::job::{ChildJob, ProcessGroupMode};
 use crate::cli::process::signals::{KEYBOARD_SIGNALS, SignalReceiver};
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 
-/// The maximum length of a key's extension that is copied to the draft file's name, so that the editor can highlight syntax.
+/// The maximum length of a key's extension that is copied to the draft file's name, so that the
+/// editor can highlight syntax.
 const MAX_EXTENSION_BYTES: usize = 16;
 
 const HELP: &str = "\
@@ -47,13 +48,19 @@ pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
         let old = stored.as_ref().map(|pair| &pair.value[..]);
         let text = old.unwrap_or_default();
         if text.contains(&0) || str::from_utf8(text).is_err() {
-            return Err(not_written_error(key, "the value is not text, so use `mokv get` and `mokv set`"));
+            return Err(not_written_error(
+                key,
+                "the value is not text, so use `mokv get` and `mokv set`",
+            ));
         }
 
         let mut signals = SignalReceiver::forwarded()?;
         let draft = EditDraft::new(key, text)
             .map_err(|error| CliError::Failed(in_temporary_directory(error).to_string()))?;
-        let edited = draft.edit(&editor, &mut signals).await.map_err(|problem| not_written_error(key, &problem));
+        let edited = draft
+            .edit(&editor, &mut signals)
+            .await
+            .map_err(|problem| not_written_error(key, &problem));
         let new = draft.read().map(|new| without_added_newline(text, new));
 
         if new.as_ref().is_ok_and(|new| new == text) {
@@ -111,13 +118,15 @@ fn not_written_error(key: &str, problem: &str) -> CliError {
 
 /// Removes the final line ending that most editors add, unless `old` already ended with one.
 fn without_added_newline(old: &[u8], mut new: Vec<u8>) -> Vec<u8> {
-    if !old.ends_with(b"\n") && new.pop_if(|byte| *byte == b'\n').is_some() && !old.ends_with(b"\r") {
+    if !old.ends_with(b"\n") && new.pop_if(|byte| *byte == b'\n').is_some() && !old.ends_with(b"\r")
+    {
         new.pop_if(|byte| *byte == b'\r');
     }
     new
 }
 
-/// The temporary file that the editor works on. It has a private directory, because editors put swap and backup files beside it. Dropping the draft removes both.
+/// The temporary file that the editor works on. It has a private directory, because editors put
+/// swap and backup files beside it. Dropping the draft removes both.
 struct EditDraft {
     directory: TempDir,
     path: PathBuf,
@@ -129,7 +138,8 @@ impl EditDraft {
         let directory =
             tempfile::Builder::new().prefix("mokv-edit-").permissions(private).tempdir()?;
         let is_plain = |suffix: &&OsStr| {
-            suffix.len() <= MAX_EXTENSION_BYTES && suffix.as_bytes().iter().all(u8::is_ascii_alphanumeric)
+            suffix.len() <= MAX_EXTENSION_BYTES
+                && suffix.as_bytes().iter().all(u8::is_ascii_alphanumeric)
         };
         let extension = Path::new(key).extension().filter(is_plain).unwrap_or_default();
         let path = directory.path().join("value").with_extension(extension);
@@ -141,7 +151,8 @@ impl EditDraft {
         let mut command = Command::new(&editor[0]);
         command.args(&editor[1..]).arg(&self.path);
 
-        // The terminal sends keyboard signals such as Ctrl-C to the editor too, where they may only cancel a search. They must not end this process.
+        // The terminal sends keyboard signals such as Ctrl-C to the editor too, where they may only
+        // cancel a search. They must not end this process.
         signals.ignore(&KEYBOARD_SIGNALS);
 
         let mut job = ChildJob::start(command, ProcessGroupMode::Shared)
@@ -161,12 +172,16 @@ impl EditDraft {
             .and_then(|file| file.take(MAX_STORED_BYTES as u64 + 1).read_to_end(&mut text))
             .map_err(|error| with_path(&self.path, error))?;
         if text.len() > MAX_STORED_BYTES {
-            return Err(with_path(&self.path, format!("it is longer than {MAX_STORED_BYTES} bytes")));
+            return Err(with_path(
+                &self.path,
+                format!("it is longer than {MAX_STORED_BYTES} bytes"),
+            ));
         }
         Ok(text)
     }
 
-    /// Keeps the draft's directory if it holds text other than `old`, and prints the names of those files. A killed editor may have saved to a second file.
+    /// Keeps the draft's directory if it holds text other than `old`, and prints the names of those
+    /// files. A killed editor may have saved to a second file.
     fn keep_if_changed(mut self, old: &[u8]) {
         if self.read().is_ok_and(|text| text == old) {
             let _ = std::fs::remove_file(&self.path);

@@ -14,7 +14,8 @@ use crate::cli::exit::{CliError, failed};
 use crate::cli::output::print;
 use crate::server::ETCD_VERSION;
 
-/// Returns whether `word` names the program `etcd`, either bare or as a path, as a container's command may.
+/// Returns whether `word` names the program `etcd`, either bare or as a path, as a container's
+/// command may.
 pub(super) fn is_etcd(word: &OsStr) -> bool {
     Path::new(word).file_name() == Some("etcd".as_ref())
 }
@@ -40,14 +41,16 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     if flags.enabled("version").is_some() {
         let mokv_version = env!("CARGO_PKG_VERSION");
         let commit = env!("COMMIT");
-        let text =
-            format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {mokv_version}\n");
+        let text = format!(
+            "etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {mokv_version}\n"
+        );
         return print(text.as_bytes());
     }
 
     let env: Vec<_> = std::env::vars_os().collect();
     let read = move || plan(flags.clone(), &env, crate::text::read);
-    let TranslatedFlags { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
+    let TranslatedFlags { settings, warnings, log_output, ignored, .. } =
+        read().map_err(CliError::Usage)?;
     if let Some(output) = log_output {
         let file = open_log(&output).map_err(CliError::Usage)?;
         dup2_stderr(&file).map_err(|error| failed!("cannot redirect the log: {error}"))?;

@@ -1,6 +1,8 @@
-//! Prints the versions of a key, from the cluster's history, an archive or a backup: `mokv history`.
+//! Prints the versions of a key, from the cluster's history, an archive or a backup:
+//! `mokv history`.
 //!
-//! Each source is read once, oldest version first, and each version is printed as it arrives. So the memory use does not grow with the number of versions.
+//! Each source is read once, oldest version first, and each version is printed as it arrives. So
+//! the memory use does not grow with the number of versions.
 
 use std::io::{BufWriter, StdoutLock};
 use std::ops::RangeInclusive;
@@ -8,13 +10,15 @@ use std::ops::RangeInclusive;
 use mokv_client::{Client, KeyValue, Past, RangeRequest, WatchCreateRequest};
 use serde_json::Value;
 
-use crate::cli::history_source::{ArchiveHistoryItem, HistorySource, HistorySourceArgs, for_each_archived};
 use super::watch::json_pair;
 use crate::backup::archive::ArchivedRevision;
 use crate::cli::archive::{ArchiveListing, for_client};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, usage, warning};
-use crate::cli::input::point_in_time::{rfc_3339, format_local_time};
+use crate::cli::history_source::{
+    ArchiveHistoryItem, HistorySource, HistorySourceArgs, for_each_archived,
+};
+use crate::cli::input::point_in_time::{format_local_time, rfc_3339};
 use crate::cli::output::{OutputPrinter, escape};
 use crate::cli::quoting::quote;
 
@@ -79,26 +83,34 @@ pub(crate) fn run(mut args: HistoryArgs) -> Result<(), CliError> {
     history_printer.finish(&source_note)
 }
 
-/// Prints the versions that the cluster's history still has, by watching the key from the first revision.
-async fn print_from_cluster(client: &Client, history_printer: &mut HistoryPrinter<'_>) -> Result<(), CliError> {
+/// Prints the versions that the cluster's history still has, by watching the key from the first
+/// revision.
+async fn print_from_cluster(
+    client: &Client,
+    history_printer: &mut HistoryPrinter<'_>,
+) -> Result<(), CliError> {
     let request = WatchCreateRequest::new(history_printer.key).start_revision(EMPTY_REVISION);
     let mut history = client.history(request.clone()).await?;
     while let Some(step) = history.next_kept().await? {
         let versions = match step {
             Past::Events(events) => events.into_iter().filter_map(|event| event.kv).collect(),
             Past::Compacted { base } => {
-                // A compaction keeps the version that the key had at the compacted revision, but a watch does not send it. So read it separately, and start over if that revision has been compacted too.
-                let at_compaction = client.range(RangeRequest::new(history_printer.key).at_revision(base)).await;
+                // A compaction keeps the version that the key had at the compacted revision, but a
+                // watch does not send it. So read it separately, and start over if that revision
+                // has been compacted too.
+                let at_compaction =
+                    client.range(RangeRequest::new(history_printer.key).at_revision(base)).await;
                 if at_compaction.as_ref().is_err_and(|error| error.is_compacted()) {
                     history = client.history(request.clone()).await?;
                     continue;
                 }
 
-                let last_covered = history_printer.complete_after.max(history_printer.last_revision);
+                let last_covered =
+                    history_printer.complete_after.max(history_printer.last_revision);
                 history_printer.report_missing(last_covered + 1..=base, "were compacted meanwhile");
-                Vec::from_iter(
-                    at_compaction?.kvs.into_iter().filter(|version_at_base| version_at_base.revision() > history_printer.last_revision),
-                )
+                Vec::from_iter(at_compaction?.kvs.into_iter().filter(|version_at_base| {
+                    version_at_base.revision() > history_printer.last_revision
+                }))
             }
         };
         versions.iter().try_for_each(|version| history_printer.print(version, None))?;
@@ -106,8 +118,12 @@ async fn print_from_cluster(client: &Client, history_printer: &mut HistoryPrinte
     Ok(())
 }
 
-/// Prints the versions in one timeline of an archive. Returns a description of the revisions and times that the timeline covers.
-fn print_from_archive(listing: &ArchiveListing<'_>, history_printer: &mut HistoryPrinter<'_>) -> Result<String, CliError> {
+/// Prints the versions in one timeline of an archive. Returns a description of the revisions and
+/// times that the timeline covers.
+fn print_from_archive(
+    listing: &ArchiveListing<'_>,
+    history_printer: &mut HistoryPrinter<'_>,
+) -> Result<String, CliError> {
     let catalog = listing.choose(None)?;
     let last = catalog.bases.iter().map(|base| base.revision).fold(catalog.revisions().1, u64::max);
     let mut times = None;
@@ -118,22 +134,33 @@ fn print_from_archive(listing: &ArchiveListing<'_>, history_printer: &mut Histor
             ArchiveHistoryItem::Logged(change) => {
                 history_printer.has_started = true;
                 times.get_or_insert((change.time_ms, 0)).1 = change.time_ms;
-                change.events().try_for_each(|event| history_printer.print(&for_client(event), Some(change)))?;
+                change.events().try_for_each(|event| {
+                    history_printer.print(&for_client(event), Some(change))
+                })?;
             }
             ArchiveHistoryItem::InBase(version) => history_printer.print(&version, None)?,
-            ArchiveHistoryItem::Missing(revisions) => history_printer.report_missing(revisions, "are missing in the archive"),
-            ArchiveHistoryItem::Unreadable(error) => history_printer.warn_about_gap(error.to_string()),
+            ArchiveHistoryItem::Missing(revisions) => {
+                history_printer.report_missing(revisions, "are missing in the archive")
+            }
+            ArchiveHistoryItem::Unreadable(error) => {
+                history_printer.warn_about_gap(error.to_string())
+            }
         }
         Ok(())
     })?;
 
     let times = times.map(|(from_ms, to_ms)| {
-        format!(", and has times from {} to {}", format_local_time(from_ms), format_local_time(to_ms))
+        format!(
+            ", and has times from {} to {}",
+            format_local_time(from_ms),
+            format_local_time(to_ms)
+        )
     });
     Ok(format!("the archive ends with revision {last}{}", times.unwrap_or_default()))
 }
 
-/// Prints the versions of a key, and tracks how far back the output reaches and whether it has gaps.
+/// Prints the versions of a key, and tracks how far back the output reaches and whether it has
+/// gaps.
 struct HistoryPrinter<'a> {
     key: &'a str,
     printer: OutputPrinter<BufWriter<StdoutLock<'static>>>,
@@ -144,7 +171,8 @@ struct HistoryPrinter<'a> {
     last_revision: u64,
     /// The output includes every change after this revision, unless there is a `gap`.
     complete_after: u64,
-    /// True once some revisions were read. Missing revisions before that only shorten the history; later ones are a gap, which fails the command.
+    /// True once some revisions were read. Missing revisions before that only shorten the history;
+    /// later ones are a gap, which fails the command.
     has_started: bool,
     /// The description of the last gap.
     gap: Option<String>,
@@ -164,8 +192,13 @@ impl<'a> HistoryPrinter<'a> {
         }
     }
 
-    /// Prints `pair` if it is a version of the requested key. `change` is its entry in the log of an archive, which supplies the time.
-    fn print(&mut self, pair: &KeyValue, change: Option<&ArchivedRevision>) -> Result<(), CliError> {
+    /// Prints `pair` if it is a version of the requested key. `change` is its entry in the log of
+    /// an archive, which supplies the time.
+    fn print(
+        &mut self,
+        pair: &KeyValue,
+        change: Option<&ArchivedRevision>,
+    ) -> Result<(), CliError> {
         let KeyValue { version, lease, .. } = *pair;
         let revision = pair.revision();
         if pair.key != self.key {
@@ -197,7 +230,8 @@ impl<'a> HistoryPrinter<'a> {
         self.printer.line(format_args!("{revision}\t{kind}\t{version}\t{time}{value}"))
     }
 
-    /// Records that the source lacks the changes of `revisions`. Before the first change, that moves the start of the history; afterwards, it is reported as a gap.
+    /// Records that the source lacks the changes of `revisions`. Before the first change, that
+    /// moves the start of the history; afterwards, it is reported as a gap.
     fn report_missing(&mut self, revisions: RangeInclusive<u64>, cause: &str) {
         if revisions.is_empty() {
             return;
@@ -214,7 +248,8 @@ impl<'a> HistoryPrinter<'a> {
         warning!("{}", self.gap.insert(gap));
     }
 
-    /// Flushes the output, and reports how far back the history reaches, followed by `source_note`, a note about the source. Fails if the history has a gap or no version.
+    /// Flushes the output, and reports how far back the history reaches, followed by `source_note`,
+    /// a note about the source. Fails if the history has a gap or no version.
     fn finish(self, source_note: &str) -> Result<(), CliError> {
         self.printer.finish()?;
         note!("the history reaches back to revision {}; {source_note}", self.complete_after);

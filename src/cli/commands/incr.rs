@@ -4,7 +4,9 @@ use mokv_client::{Item, Value};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed};
-use crate::cli::output::{OutputFormat, PAIR_HEADER, OutputPrinter, escape, pair_row, print_json_pair};
+use crate::cli::output::{
+    OutputFormat, OutputPrinter, PAIR_HEADER, escape, pair_row, print_json_pair,
+};
 use crate::cli::quoting::display_name;
 
 const HELP: &str = "\
@@ -25,7 +27,8 @@ pub(crate) struct IncrArgs {
 }
 
 pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
-    let not_written_error = |problem| failed!("{}: {problem}; nothing was written", display_name(&args.key));
+    let not_written_error =
+        |problem| failed!("{}: {problem}; nothing was written", display_name(&args.key));
     args.client.run(async |client| {
         let update = client.try_update(&args.key, |old| {
             sum(old, args.amount).map(|sum| Some(sum.to_string())).map_err(not_written_error)
@@ -42,7 +45,8 @@ pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns `old` plus `amount`. Ignores white space around `old`, because `echo 5 | mokv set` stores a newline.
+/// Returns `old` plus `amount`. Ignores white space around `old`, because `echo 5 | mokv set`
+/// stores a newline.
 fn sum(old: Option<&[u8]>, amount: i64) -> Result<i64, String> {
     let text = str::from_utf8(old.unwrap_or(b"0").trim_ascii()).ok();
     let old: i64 =

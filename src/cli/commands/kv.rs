@@ -14,7 +14,8 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::input::values;
 use crate::cli::output::{
-    OutputFormat, PAIR_HEADER, OutputPrinter, escape, for_terminal, pair_row, print_json_pair, print_with,
+    OutputFormat, OutputPrinter, PAIR_HEADER, escape, for_terminal, pair_row, print_json_pair,
+    print_with,
 };
 use crate::cli::quoting::{SuggestedCommand, display_name};
 
@@ -138,7 +139,9 @@ pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
                 printer.bytes(for_terminal(&stored.value).as_bytes())?;
             }
             OutputFormat::Plain => printer.bytes(&stored.value)?,
-            OutputFormat::Table => printer.table(&PAIR_HEADER, [pair_row(&item_of(args.key, stored))])?,
+            OutputFormat::Table => {
+                printer.table(&PAIR_HEADER, [pair_row(&item_of(args.key, stored))])?
+            }
             OutputFormat::Json => print_json_pair(&mut printer, &item_of(args.key, stored))?,
         }
         printer.finish()
@@ -158,7 +161,8 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
         return args.client.run(print);
     }
 
-    // Read all pages from the first reachable endpoint. With stale reads, another member might not yet have the revision of the first page.
+    // Read all pages from the first reachable endpoint. With stale reads, another member might not
+    // yet have the revision of the first page.
     args.client.run_at_each(|mut clients| async move {
         loop {
             let (endpoint, client) = clients.remove(0);
@@ -169,7 +173,8 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns whether a server responds at `endpoint`. An etcd server responds with "unimplemented", which counts.
+/// Returns whether a server responds at `endpoint`. An etcd server responds with "unimplemented",
+/// which counts.
 async fn is_reachable(client: &Client, endpoint: &str) -> bool {
     client.status(endpoint).await.err().is_none_or(|error| error.is_unimplemented())
 }
@@ -198,13 +203,15 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
         }
 
         let written = written.map_err(lease::lease_error(lease))?;
-        let revision = written.ok_or_else(|| revision_mismatch_error(&key, args.if_revision.unwrap_or(0)))?;
+        let revision =
+            written.ok_or_else(|| revision_mismatch_error(&key, args.if_revision.unwrap_or(0)))?;
         print_with(|out| print_written(out, format, &[(key, revision)]))
     })
 }
 
 impl SetArgs {
-    /// Returns the value argument, or else reads stdin. Rejects an empty stdin, which usually comes from an unset variable or a failed pipeline.
+    /// Returns the value argument, or else reads stdin. Rejects an empty stdin, which usually comes
+    /// from an unset variable or a failed pipeline.
     fn read_value(&self) -> Result<Vec<u8>, CliError> {
         if let Some(given) =
             self.value.as_ref().filter(|text| self.is_value_literal || *text != "-")
@@ -243,7 +250,10 @@ pub(crate) fn delete(mut args: DeleteArgs) -> Result<(), CliError> {
         let (revision, removed) = match (&args.keys[..], args.if_revision) {
             ([key], Some(expected)) => {
                 let deleted = client.delete_if_revision(key.as_str(), expected).await?;
-                (deleted.ok_or_else(|| revision_mismatch_error(key, expected))?, u64::from(expected != 0))
+                (
+                    deleted.ok_or_else(|| revision_mismatch_error(key, expected))?,
+                    u64::from(expected != 0),
+                )
             }
             ([key], None) if !args.prefix => {
                 let deleted = client.delete(key.as_str()).await?;
@@ -267,7 +277,8 @@ pub(crate) fn delete(mut args: DeleteArgs) -> Result<(), CliError> {
 }
 
 impl DeleteArgs {
-    /// Rejects arguments that probably come from an unset variable or a stray space. For example, `--prefix app/ item` would remove all of `app/`.
+    /// Rejects arguments that probably come from an unset variable or a stray space. For example,
+    /// `--prefix app/ item` would remove all of `app/`.
     fn check(&self) -> Result<(), CliError> {
         let delete = || self.client.advice("delete");
         let count = self.keys.len();
@@ -303,7 +314,8 @@ fn revision_mismatch_error(key: &str, expected: u64) -> CliError {
     }
 }
 
-/// Returns a note on how many keys a delete removed, or `None` if it removed exactly the named keys.
+/// Returns a note on how many keys a delete removed, or `None` if it removed exactly the named
+/// keys.
 fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String> {
     let named = BTreeSet::from_iter(keys).len() as u64;
     let advice = "for all keys that begin with KEY, add --prefix";
@@ -319,7 +331,8 @@ fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String
     Some(note)
 }
 
-/// Reads all of stdin, and fails if it has more than `max_bytes`. `what` names the input in messages.
+/// Reads all of stdin, and fails if it has more than `max_bytes`. `what` names the input in
+/// messages.
 pub(super) fn read_stdin(what: &str, max_bytes: usize) -> Result<Vec<u8>, CliError> {
     let stdin = io::stdin();
     if stdin.is_terminal() {

@@ -1,4 +1,5 @@
-//! Grants, renews, revokes and shows leases: `mokv lease` and `ttl`. Ids are hexadecimal, as in etcdctl.
+//! Grants, renews, revokes and shows leases: `mokv lease` and `ttl`. Ids are hexadecimal, as in
+//! etcdctl.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::cli::exit::{CliError, print_stderr};
 use crate::cli::input::values;
 use crate::cli::output::{OutputFormat, OutputPrinter, escape};
 
-/// How many times `mokv ttl` reads a key whose lease disappears between reading the key and looking up the lease.
+/// How many times `mokv ttl` reads a key whose lease disappears between reading the key and looking
+/// up the lease.
 const MAX_KEY_READS: usize = 3;
 
 const GRANT_HELP: &str = "\
@@ -110,10 +112,12 @@ pub(crate) fn run(command: &LeaseSubcommand) -> Result<(), CliError> {
             let lease = client.grant(*ttl).await?;
             print_lease(args, &hex_id(lease.id), lease)
         }),
-        LeaseSubcommand::Revoke(LeaseTargetArgs { id, client: args }) => args.run(|client| async move {
-            client.revoke(*id).await.map_err(lease_error(*id))?;
-            print(args, "OK", &["ID"], [hex_id(*id)], &json!({"id": hex_id(*id)}))
-        }),
+        LeaseSubcommand::Revoke(LeaseTargetArgs { id, client: args }) => {
+            args.run(|client| async move {
+                client.revoke(*id).await.map_err(lease_error(*id))?;
+                print(args, "OK", &["ID"], [hex_id(*id)], &json!({"id": hex_id(*id)}))
+            })
+        }
         LeaseSubcommand::KeepAlive { once, target } => {
             target.client.run(|client| keep_alive(client, target, *once))
         }
@@ -147,7 +151,8 @@ async fn list(client: Client, format: OutputFormat) -> Result<(), CliError> {
     printer.finish()
 }
 
-/// Replaces the result of a lookup of lease users by an empty one if the caller lacks the permission, or if the cluster is etcd, which has no such call.
+/// Replaces the result of a lookup of lease users by an empty one if the caller lacks the
+/// permission, or if the cluster is etcd, which has no such call.
 fn or_empty_if_unavailable<T: Default>(users: Result<T, Error>) -> Result<T, Error> {
     users.or_else(|error| {
         if error.is_permission_denied() || error.is_unimplemented() {
@@ -158,7 +163,11 @@ fn or_empty_if_unavailable<T: Default>(users: Result<T, Error>) -> Result<T, Err
     })
 }
 
-async fn keep_alive(client: Client, target: &LeaseTargetArgs, is_once: bool) -> Result<(), CliError> {
+async fn keep_alive(
+    client: Client,
+    target: &LeaseTargetArgs,
+    is_once: bool,
+) -> Result<(), CliError> {
     let id = target.id;
     let renewals = client.keep_alive(client.renew(id).await.map_err(lease_error(id))?);
     loop {
@@ -168,25 +177,37 @@ async fn keep_alive(client: Client, target: &LeaseTargetArgs, is_once: bool) -> 
         if is_once {
             return printed;
         }
-        // Turn any print error into a failure. A closed pipe would otherwise exit with success, although the renewals stop.
+        // Turn any print error into a failure. A closed pipe would otherwise exit with success,
+        // although the renewals stop.
         printed.map_err(|error| CliError::Failed(format!("{error}; the renewals have stopped")))?;
 
         let renewed = match tokio::time::timeout_at(lease.valid_until, renewals.renewed()).await {
             Ok(renewed) => renewed,
             Err(_) => {
-                print_stderr("mokv: no member renewed the lease in time, so it may have expired; retrying");
+                print_stderr(
+                    "mokv: no member renewed the lease in time, so it may have expired; retrying",
+                );
                 renewals.renewed().await
             }
         };
         if renewed.is_none() {
-            // Renewals also end when the user's credentials are rejected. Renew once more to learn the actual cause.
-            return Err(client.renew(id).await.map_or_else(lease_error(id), |_| CliError::NoLease(id)));
+            // Renewals also end when the user's credentials are rejected. Renew once more to learn
+            // the actual cause.
+            return Err(client
+                .renew(id)
+                .await
+                .map_or_else(lease_error(id), |_| CliError::NoLease(id)));
         }
     }
 }
 
-async fn time_to_live(client: Client, target: &LeaseTargetArgs, with_keys: bool) -> Result<(), CliError> {
-    let response = client.time_to_live(target.id, with_keys).await.map_err(lease_error(target.id))?;
+async fn time_to_live(
+    client: Client,
+    target: &LeaseTargetArgs,
+    with_keys: bool,
+) -> Result<(), CliError> {
+    let response =
+        client.time_to_live(target.id, with_keys).await.map_err(lease_error(target.id))?;
     let id = hex_id(target.id);
     let ttl = response.ttl;
     let granted = response.granted_ttl;
@@ -209,7 +230,8 @@ pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
     args.client.run(async |client| {
         let lease = lease_of(&client, &args.key).await?;
         let ttl = lease.as_ref().map_or(-1, |response| response.ttl);
-        let (granted, id) = lease.map(|response| (response.granted_ttl, hex_id(response.id))).unzip();
+        let (granted, id) =
+            lease.map(|response| (response.granted_ttl, hex_id(response.id))).unzip();
         let json = json!({"key": args.key, "ttl": ttl, "granted_ttl": granted, "lease": id});
         let granted = granted.map_or_default(|seconds| seconds.to_string());
         let key = escape(args.key.as_bytes()).into_owned();
@@ -218,10 +240,12 @@ pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns the lease of `key`, or `None` if it has none. Fails with `NotFound` if the key is missing, or if its lease has expired and etcd has not removed the key yet.
+/// Returns the lease of `key`, or `None` if it has none. Fails with `NotFound` if the key is
+/// missing, or if its lease has expired and etcd has not removed the key yet.
 async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveResponse>, Error> {
     for _ in 0..MAX_KEY_READS {
-        let stored = client.range(RangeRequest::new(key)).await?.kvs.pop().ok_or(Error::NotFound)?;
+        let stored =
+            client.range(RangeRequest::new(key)).await?.kvs.pop().ok_or(Error::NotFound)?;
         if stored.lease == 0 {
             return Ok(None);
         }
@@ -234,7 +258,8 @@ async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveRe
     Err(Error::NotFound)
 }
 
-/// Returns an error mapper for a call about the lease `id`, which reports `NotFound` as a missing lease.
+/// Returns an error mapper for a call about the lease `id`, which reports `NotFound` as a missing
+/// lease.
 pub(super) fn lease_error(id: i64) -> impl Fn(Error) -> CliError {
     move |error| if error == Error::NotFound { CliError::NoLease(id) } else { error.into() }
 }

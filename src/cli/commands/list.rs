@@ -7,7 +7,7 @@ use super::export::LeaseTtlCache;
 use super::export::format::ExportLine;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note};
-use crate::cli::output::{OutputFormat, PAIR_HEADER, OutputPrinter, escape, json_value};
+use crate::cli::output::{OutputFormat, OutputPrinter, PAIR_HEADER, escape, json_value};
 
 /// The most rows of a table. All rows are held in memory to align the columns.
 const MAX_TABLE_ROWS: usize = 10_000;
@@ -64,7 +64,9 @@ pub(super) async fn print(
 ) -> Result<usize, CliError> {
     let format = format.unwrap_or(OutputFormat::Plain);
     let keys_only = request.keys_only;
-    // JSON lines include each lease's remaining time, because `mokv import` reads them and would otherwise make a leased key, such as a lock, permanent. Only the leader has these times, so a stale read prints just the lease id, and an import rejects such lines.
+    // JSON lines include each lease's remaining time, because `mokv import` reads them and would
+    // otherwise make a leased key, such as a lock, permanent. Only the leader has these times, so a
+    // stale read prints just the lease id, and an import rejects such lines.
     let with_lease_times = format == OutputFormat::Json && !keys_only && !request.serializable;
 
     let mut printer = OutputPrinter::stdout();
@@ -72,13 +74,17 @@ pub(super) async fn print(
     let mut count = 0;
     let mut pages = client.pages(request);
     let mut times = LeaseTtlCache::default();
-    while let Some(page) =
-        if with_lease_times { times.next_page(client, &mut pages).await? } else { pages.next().await? }
-    {
+    while let Some(page) = if with_lease_times {
+        times.next_page(client, &mut pages).await?
+    } else {
+        pages.next().await?
+    } {
         count += page.len();
         for pair in &page {
             match format {
-                OutputFormat::Plain if keys_only => printer.line(format_args!("{}", escape(&pair.key))),
+                OutputFormat::Plain if keys_only => {
+                    printer.line(format_args!("{}", escape(&pair.key)))
+                }
                 OutputFormat::Plain => {
                     printer.line(format_args!("{}\t{}", escape(&pair.key), escape(&pair.value)))
                 }

@@ -1,6 +1,8 @@
-//! Holds a lock or leads an election while a command runs, or until a signal arrives: `mokv lock` and `elect`.
+//! Holds a lock or leads an election while a command runs, or until a signal arrives: `mokv lock`
+//! and `elect`.
 //!
-//! If the lease cannot be renewed, the command is stopped before the lease can expire, so that two holders never run at once:
+//! If the lease cannot be renewed, the command is stopped before the lease can expire, so that two
+//! holders never run at once:
 //!
 //! ```text
 //!   share of the TTL   0               1/4               3/4       19/20     1
@@ -21,16 +23,17 @@ use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
 use crate::cli::input::values;
 use crate::cli::output::{OutputPrinter, escape};
-use crate::cli::process::job::{self, ProcessGroupMode, ChildJob, cannot_run};
+use crate::cli::process::job::{self, ChildJob, ProcessGroupMode, cannot_run};
 use crate::cli::process::signals::{SignalReceiver, signal_exit_code};
-use crate::cli::quoting::{SuggestedCommand, quote, display_name};
+use crate::cli::quoting::{SuggestedCommand, display_name, quote};
 
 /// The exit code after the loss of a lock (EX_TEMPFAIL of sysexits.h).
 pub(crate) const EXIT_LOST: i32 = 75;
 /// The exit code if the lock is not free within `--wait` (EX_CANTCREAT of sysexits.h).
 pub(crate) const EXIT_BUSY: i32 = 73;
 
-/// The delay before a waiting candidate first checks whether a key without a lease blocks it. A free lock is acquired sooner, and so costs no check.
+/// The delay before a waiting candidate first checks whether a key without a lease blocks it. A
+/// free lock is acquired sooner, and so costs no check.
 const FIRST_BLOCKER_CHECK_DELAY: Duration = Duration::from_millis(250);
 /// The maximum delay between later checks for a blocking key. The delay doubles after each check.
 const MAX_BLOCKER_CHECK_DELAY: Duration = Duration::from_mins(1);
@@ -96,8 +99,12 @@ struct LockHolderArgs {
 }
 
 impl LockHolderArgs {
-    /// Rejects a `--` that no command follows, as in `-- $UNSET`. That would hold the lock until a signal, and then report success.
-    fn reject_empty_command(&self, advice_without_command: impl Fn() -> SuggestedCommand) -> Result<(), CliError> {
+    /// Rejects a `--` that no command follows, as in `-- $UNSET`. That would hold the lock until a
+    /// signal, and then report success.
+    fn reject_empty_command(
+        &self,
+        advice_without_command: impl Fn() -> SuggestedCommand,
+    ) -> Result<(), CliError> {
         if !job::is_missing(&self.command) {
             return Ok(());
         }
@@ -109,7 +116,8 @@ impl LockHolderArgs {
 pub(crate) fn lock(args: &LockArgs) -> Result<(), CliError> {
     args.holder.reject_empty_command(|| args.holder.client.advice("lock").operand(&args.name))?;
 
-    // etcd's clients ignore the value of a lock key, so use it to show operators where the holder runs.
+    // etcd's clients ignore the value of a lock key, so use it to show operators where the holder
+    // runs.
     let system = rustix::system::uname();
     let value = format!("{}, process {}", system.nodename().to_string_lossy(), std::process::id());
     campaign(&args.name, &value, &args.holder)
@@ -118,7 +126,8 @@ pub(crate) fn lock(args: &LockArgs) -> Result<(), CliError> {
 pub(crate) fn elect(args: &ElectArgs) -> Result<(), CliError> {
     match &args.value {
         Some(value) => {
-            let advice_without_command = || args.holder.client.advice("elect").operand(&args.name).operand(value);
+            let advice_without_command =
+                || args.holder.client.advice("elect").operand(&args.name).operand(value);
             args.holder.reject_empty_command(advice_without_command)?;
             campaign(&args.name, value, &args.holder)
         }
@@ -153,7 +162,8 @@ fn campaign(name: &str, value: &str, holder: &LockHolderArgs) -> Result<(), CliE
             code = enforce_wait_limit(&client, name, &candidate, holder) => code,
         };
 
-        // Without a command, the exit of this process is the only sign that the lock is lost. Do not delay it by trying to release the lock.
+        // Without a command, the exit of this process is the only sign that the lock is lost. Do
+        // not delay it by trying to release the lock.
         let skip_release = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
         if !skip_release && let Err(error) = candidate.release().await {
             note!("cannot release {}, so others wait for its TTL: {error}", quote(name));
@@ -162,7 +172,8 @@ fn campaign(name: &str, value: &str, holder: &LockHolderArgs) -> Result<(), CliE
     })
 }
 
-/// Runs while the candidate waits for the lock, and warns of blocking keys that never expire. Returns the exit code once `--wait` is over; without `--wait` it never returns.
+/// Runs while the candidate waits for the lock, and warns of blocking keys that never expire.
+/// Returns the exit code once `--wait` is over; without `--wait` it never returns.
 async fn enforce_wait_limit(
     client: &Client,
     name: &str,
@@ -195,13 +206,15 @@ async fn enforce_wait_limit(
         return Ok(EXIT_BUSY);
     }
 
-    // No key is ahead of the candidate, so it is about to be elected, which cancels this future. If that does not happen within the timeout, the cluster is failing.
+    // No key is ahead of the candidate, so it is about to be elected, which cancels this future. If
+    // that does not happen within the timeout, the cluster is failing.
     sleep(holder.client.timeout).await;
     Err(Error::DeadlineExceeded { message: format!("cannot confirm the lock {}", quote(name)) }
         .into())
 }
 
-/// Returns a key that is ahead of the candidate in the lock's queue. Prefers a key without a lease, and otherwise returns the holder's.
+/// Returns a key that is ahead of the candidate in the lock's queue. Prefers a key without a lease,
+/// and otherwise returns the holder's.
 async fn find_blocker(
     client: &Client,
     name: &str,
@@ -240,7 +253,8 @@ async fn hold(
     let key = candidate.key().to_owned().into();
     let value = value.to_owned().into();
     let create_revision = candidate.revision().cast_signed();
-    // Turn any print error into a failure. A closed pipe would otherwise exit with success, although the lock is released.
+    // Turn any print error into a failure. A closed pipe would otherwise exit with success,
+    // although the lock is released.
     print(Some(KeyValue { key, value, create_revision, ..KeyValue::default() }), is_json)
         .map_err(|error| CliError::Failed(error.to_string()))?;
     tokio::select! {
@@ -273,13 +287,15 @@ async fn supervise(
 
     let ttl = candidate.lease().ttl;
     let code = tokio::select! {
-        // Check for the loss first. If this process was suspended, both may be ready, and the command may have finished without the lock.
+        // Check for the loss first. If this process was suspended, both may be ready, and the
+        // command may have finished without the lock.
         biased;
         () = candidate.lost(ttl / 4) => None,
         code = job.wait(signals) => Some(code),
     };
 
-    // Stop all descendants, unless the command exited by itself: only then may its daemons outlive it.
+    // Stop all descendants, unless the command exited by itself: only then may its daemons outlive
+    // it.
     if code.is_none() || job.was_interrupted() {
         let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
         job.terminate(kill_at, signals).await;

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::cli::client::{ClientArgs, check_credentials};
 use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::output::{self, OutputFormat, OutputPrinter, escape, print_with};
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 use crate::server::{are_valid_urls, urls_overlap};
 
 const SERVERS_HELP: &str = "\
@@ -135,15 +135,18 @@ pub(crate) fn member(MemberCommand::Add(args): MemberCommand) -> Result<(), CliE
     })
 }
 
-/// Removes the member entry that `member add` reserved for these URLs. Fails if a server has already joined with it.
+/// Removes the member entry that `member add` reserved for these URLs. Fails if a server has
+/// already joined with it.
 async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError> {
-    // Make a linearizable read first. Otherwise a follower's member list might lack the latest change.
+    // Make a linearizable read first. Otherwise a follower's member list might lack the latest
+    // change.
     client.range(RangeRequest::new("\0")).await?;
 
     let members = client.member_list().await?.members;
     let servers = client.servers().await?;
 
-    // An entry without client URLs may also be a real member whose address is unconfirmed, so check the list of servers too.
+    // An entry without client URLs may also be a real member whose address is unconfirmed, so check
+    // the list of servers too.
     let is_reserved = |member: &Member| {
         member.client_urls.is_empty() && servers.iter().all(|server| server.id != member.name)
     };
@@ -225,7 +228,8 @@ pub(crate) fn transfer_leadership(args: TransferLeadershipArgs) -> Result<(), Cl
     })
 }
 
-/// Converts the error of a call about the member `name`, and reports `NotFound` as an unknown member.
+/// Converts the error of a call about the member `name`, and reports `NotFound` as an unknown
+/// member.
 fn member_error(name: &str, error: mokv_client::Error) -> CliError {
     match error {
         mokv_client::Error::NotFound => CliError::Missing(format!(

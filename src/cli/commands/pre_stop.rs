@@ -1,4 +1,5 @@
-//! `mokv pre-stop`, the Kubernetes preStop hook. It delays the termination of a pod until the cluster can do without its member.
+//! `mokv pre-stop`, the Kubernetes preStop hook. It delays the termination of a pod until the
+//! cluster can do without its member.
 //!
 //! ```text
 //!   the pod's StatefulSet            the hook
@@ -8,7 +9,9 @@
 //!   still includes the pod           waits until the other voters are healthy
 //! ```
 //!
-//! If a StatefulSet changes during a rollout, Kubernetes before 1.37 stops the next pod without checking the other pods. Without the wait, two of three members would be down. The StatefulSet may also change during the wait, so the hook reads it again before each decision.
+//! If a StatefulSet changes during a rollout, Kubernetes before 1.37 stops the next pod without
+//! checking the other pods. Without the wait, two of three members would be down. The StatefulSet
+//! may also change during the wait, so the hook reads it again before each decision.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -17,24 +20,32 @@ use std::time::{Duration, Instant};
 use mokv_client::{Client, Error, Server};
 use tokio::time::timeout_at;
 
-use crate::cli::kubernetes::{StatefulSetLookup, KubernetesPod, StatefulSet};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::input::values::time_limit;
+use crate::cli::kubernetes::{KubernetesPod, StatefulSet, StatefulSetLookup};
 
-/// How long the hook waits for all other voters to be healthy. After that a healthy majority is enough, so that one dead member cannot block a rollout.
+/// How long the hook waits for all other voters to be healthy. After that a healthy majority is
+/// enough, so that one dead member cannot block a rollout.
 const ALL_HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
-/// The remaining time limit once the rollout has been rolled back. Kubernetes replaces pods in the order of their ordinals, so the broken pod may not be replaced until this pod has stopped.
+/// The remaining time limit once the rollout has been rolled back. Kubernetes replaces pods in the
+/// order of their ordinals, so the broken pod may not be replaced until this pod has stopped.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// If the Kubernetes API has not responded within this time, the hook assumes that the pod will be restarted.
+/// If the Kubernetes API has not responded within this time, the hook assumes that the pod will be
+/// restarted.
 const API_TIMEOUT: Duration = Duration::from_mins(1);
-/// A pod stops only after it has been safe to stop for its ordinal times this duration, so that two pods do not both decide to stop.
+/// A pod stops only after it has been safe to stop for its ordinal times this duration, so that two
+/// pods do not both decide to stop.
 ///
-/// A rollout goes from the highest ordinal to the lowest. If two pods terminate at once, the higher one therefore belongs to a later rollout. It waits longer, and then sees that the lower one is down.
+/// A rollout goes from the highest ordinal to the lowest. If two pods terminate at once, the higher
+/// one therefore belongs to a later rollout. It waits longer, and then sees that the lower one is
+/// down.
 const STAGGER: Duration = Duration::from_secs(2);
-/// An extra wait for every pod. The Service keeps routing new connections to a terminating pod until each kube-proxy has synced, by default once per second.
+/// An extra wait for every pod. The Service keeps routing new connections to a terminating pod
+/// until each kube-proxy has synced, by default once per second.
 const ROUTING_DELAY: Duration = Duration::from_secs(2);
-/// If the cluster has had no majority for this long, waiting does not help, and the pod may stop. An election takes less time.
+/// If the cluster has had no majority for this long, waiting does not help, and the pod may stop.
+/// An election takes less time.
 const NO_MAJORITY_TIME: Duration = Duration::from_secs(10);
 /// The pause between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -126,12 +137,14 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
 }
 
 impl PreStopHook {
-    /// Takes the steps that are possible now to prepare the cluster for the pod's termination. Returns whether the pod may stop.
+    /// Takes the steps that are possible now to prepare the cluster for the pod's termination.
+    /// Returns whether the pod may stop.
     async fn may_stop(&mut self) -> bool {
         match self.pod.stateful_set() {
             Ok(StatefulSetLookup::Found(set)) => self.update(set),
             Ok(StatefulSetLookup::Deleted) => return true,
-            // Uninstalling a Helm release deletes the pod's RBAC role together with the StatefulSet.
+            // Uninstalling a Helm release deletes the pod's RBAC role together with the
+            // StatefulSet.
             Ok(StatefulSetLookup::Forbidden) => {
                 self.log("this pod may not read its StatefulSet; its member stays in the cluster");
                 return true;
@@ -153,8 +166,11 @@ impl PreStopHook {
     }
 
     fn update(&mut self, set: StatefulSet) {
-        // This pod has not been replaced yet, so the rollout cannot have completed. It must have been rolled back.
-        if self.stateful_set.as_ref().is_some_and(StatefulSet::is_rolling_out) && !set.is_rolling_out() {
+        // This pod has not been replaced yet, so the rollout cannot have completed. It must have
+        // been rolled back.
+        if self.stateful_set.as_ref().is_some_and(StatefulSet::is_rolling_out)
+            && !set.is_rolling_out()
+        {
             self.deadline = self.deadline.min(Instant::now() + ROLLBACK_TIMEOUT);
         }
         self.stateful_set = Some(set);
@@ -175,7 +191,8 @@ impl PreStopHook {
             return false;
         }
 
-        // Wait at most half of the hook's time limit: stopping without having left would be worse than leaving while another member is down.
+        // Wait at most half of the hook's time limit: stopping without having left would be worse
+        // than leaving while another member is down.
         let max_wait = ALL_HEALTHY_TIMEOUT.min((self.deadline - self.began) / 2);
         if down > 0 && self.began.elapsed() < max_wait {
             self.log("a member that stays is not healthy; waiting for it");
@@ -212,7 +229,8 @@ impl PreStopHook {
         true
     }
 
-    /// Returns whether it has been safe to stop this member for long enough. Meanwhile removes dead members that were scaled away.
+    /// Returns whether it has been safe to stop this member for long enough. Meanwhile removes dead
+    /// members that were scaled away.
     async fn is_safe_to_restart(&mut self) -> bool {
         let Some(others) = self.other_voters().await else { return true };
         if !others.leaving.is_empty() {
@@ -241,7 +259,8 @@ impl PreStopHook {
     async fn other_voters(&self) -> Option<OtherVoters> {
         let end = self.stateful_set.as_ref().map_or(u32::MAX, |set| set.spec.end_ordinal());
         let servers = self.client.servers().await.ok()?;
-        // Identify this member by node id if possible. A server that lost its disk has the same name as its former member, which may still be a voter.
+        // Identify this member by node id if possible. A server that lost its disk has the same
+        // name as its former member, which may still be a voter.
         let own = self.client.status(&self.endpoint).await.map(|status| status.node_id);
         let is_own = |server: &Server| match &own {
             Ok(id) => server.node_id == *id,
@@ -264,14 +283,17 @@ impl PreStopHook {
         Some(others)
     }
 
-    /// Returns the hook's result once its deadline has passed. Only a member that failed to leave is an error.
+    /// Returns the hook's result once its deadline has passed. Only a member that failed to leave
+    /// is an error.
     fn give_up(&mut self) -> Result<(), CliError> {
         let auth_error = self
             .last_error
             .take()
             .filter(|error| error.is_unauthenticated() || error.is_permission_denied());
         match self.termination_reason() {
-            Some(PodTerminationReason::ScaledDown) if let Some(auth_error) = auth_error => Err(auth_error.into()),
+            Some(PodTerminationReason::ScaledDown) if let Some(auth_error) = auth_error => {
+                Err(auth_error.into())
+            }
             Some(PodTerminationReason::ScaledDown) => Err(failed!(
                 "the StatefulSet was scaled down, but {} did not leave the cluster in time. Scale up to the \
                  old number of replicas, and down again when all members are healthy",
@@ -291,7 +313,8 @@ impl PreStopHook {
         self.last_error = Some(error);
     }
 
-    /// Writes a line to the container's log, unless it repeats the previous one. The hook's own output would not do: Kubernetes shows it only if the hook fails.
+    /// Writes a line to the container's log, unless it repeats the previous one. The hook's own
+    /// output would not do: Kubernetes shows it only if the hook fails.
     fn log(&mut self, line: &str) {
         if self.last_line == line {
             return;
@@ -308,7 +331,10 @@ impl PreStopHook {
     }
 }
 
-fn termination_reason(ordinal: u32, StatefulSet { metadata, spec, .. }: &StatefulSet) -> PodTerminationReason {
+fn termination_reason(
+    ordinal: u32,
+    StatefulSet { metadata, spec, .. }: &StatefulSet,
+) -> PodTerminationReason {
     if spec.replicas == 0 || metadata.deletion_timestamp.is_some() {
         PodTerminationReason::AllStopping
     } else if ordinal >= spec.end_ordinal() {
@@ -319,12 +345,15 @@ fn termination_reason(ordinal: u32, StatefulSet { metadata, spec, .. }: &Statefu
 }
 
 impl OtherVoters {
-    /// Returns whether the healthy other voters, together with the member in this pod, are a majority.
+    /// Returns whether the healthy other voters, together with the member in this pod, are a
+    /// majority.
     fn have_majority(&self) -> bool {
         self.total - self.unhealthy.len() + 1 >= self.majority()
     }
 
-    /// Returns whether this pod's member may stop after waiting for `waited`. It may if all other voters are healthy, if the majority is lost anyway, or if a majority stays healthy and the wait has been long enough.
+    /// Returns whether this pod's member may stop after waiting for `waited`. It may if all other
+    /// voters are healthy, if the majority is lost anyway, or if a majority stays healthy and the
+    /// wait has been long enough.
     fn can_lose_this_member(&self, waited: Duration) -> bool {
         let healthy = self.total - self.unhealthy.len();
         self.unhealthy.is_empty()
@@ -391,7 +420,11 @@ mod tests {
         ] {
             let unhealthy = vec![String::new(); total - healthy];
             let others = OtherVoters { total, unhealthy, leaving: Vec::new() };
-            assert_eq!(others.can_lose_this_member(waited), expected, "{others:?} after {waited:?}");
+            assert_eq!(
+                others.can_lose_this_member(waited),
+                expected,
+                "{others:?} after {waited:?}"
+            );
         }
     }
 }

@@ -94,7 +94,8 @@ pub(super) async fn set(client: &Client, prefix: &str, quota_bytes: u64) -> Resu
     Ok(())
 }
 
-/// Converts the error of a quota call, with an explanation if the cluster does not implement quotas.
+/// Converts the error of a quota call, with an explanation if the cluster does not implement
+/// quotas.
 pub(super) fn quota_error(error: Error) -> CliError {
     if !error.is_unimplemented() {
         return error.into();
@@ -116,7 +117,8 @@ pub(super) fn parse_prefix(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses the size of a quota. Rejects 0 as ambiguous, because other settings use it to mean "no limit".
+/// Parses the size of a quota. Rejects 0 as ambiguous, because other settings use it to mean "no
+/// limit".
 pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     match values::size(text)? {
         0 => Err(
@@ -139,7 +141,11 @@ pub(super) fn json_quota(quota: &BrowseQuota) -> Value {
 
 fn print_quotas(quotas: &[BrowseQuota], format: OutputFormat) -> Result<(), CliError> {
     let size = |bytes: u64| {
-        if format == OutputFormat::Table { HumanBytes(bytes).to_string() } else { bytes.to_string() }
+        if format == OutputFormat::Table {
+            HumanBytes(bytes).to_string()
+        } else {
+            bytes.to_string()
+        }
     };
     let row = |quota: &BrowseQuota| {
         [

@@ -1,4 +1,5 @@
-//! Recovers a cluster that has lost its majority, by forcing a new cluster from one surviving member: `mokv recover`.
+//! Recovers a cluster that has lost its majority, by forcing a new cluster from one surviving
+//! member: `mokv recover`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,7 +14,9 @@ use crate::cli::input::confirm_blocking;
 use crate::cli::output::{escape, print};
 use crate::cli::quoting::display_name;
 use crate::server::ServerSettings;
-use crate::server::recovery::{self, RecoveredCluster, RecoveryOrder, RecoveryPlan, RejoinOutcome, RecoverySession};
+use crate::server::recovery::{
+    self, RecoveredCluster, RecoveryOrder, RecoveryPlan, RecoverySession, RejoinOutcome,
+};
 
 const HELP: &str = "\
 Run it on the machine of a running survivor, as root or as the server's user, with the server's --data-dir or \
@@ -134,7 +137,10 @@ fn describe(plan: &RecoveryPlan, bump: u64) -> String {
     )
 }
 
-fn next_steps(plan: &RecoveryPlan, RecoveredCluster { revision, is_managed }: RecoveredCluster) -> String {
+fn next_steps(
+    plan: &RecoveryPlan,
+    RecoveredCluster { revision, is_managed }: RecoveredCluster,
+) -> String {
     let name = escape(plan.name.as_bytes());
     let mut text = format!(
         "\n{name} leads a new cluster, at revision {revision}. Keep it running, and add the other members:\n"
@@ -155,8 +161,8 @@ fn next_steps(plan: &RecoveryPlan, RecoveredCluster { revision, is_managed }: Re
 }
 
 fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<(), CliError> {
-    let RejoinOutcome { seed, quarantine, is_managed } =
-        recovery::rejoin(settings, is_dry_run).map_err(|error| with_path(&settings.data_dir, error))?;
+    let RejoinOutcome { seed, quarantine, is_managed } = recovery::rejoin(settings, is_dry_run)
+        .map_err(|error| with_path(&settings.data_dir, error))?;
     let seed = seed.map(|addr| escape(addr.as_bytes()).into_owned());
 
     let mut text = match (quarantine, &seed) {

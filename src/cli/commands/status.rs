@@ -1,4 +1,5 @@
-//! `mokv status`: fetches the status of every member, and checks that they form one healthy cluster.
+//! `mokv status`: fetches the status of every member, and checks that they form one healthy
+//! cluster.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -11,7 +12,8 @@ use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::output::{OutputFormat, OutputPrinter, escape, print_with};
 
-/// The minimum time that members get to apply committed entries and finish an election, before their state counts as a fault.
+/// The minimum time that members get to apply committed entries and finish an election, before
+/// their state counts as a fault.
 const MIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of status requests while waiting for the members to settle.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -96,10 +98,12 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         clients.sort_by(|a, b| a.0.cmp(&b.0));
         clients.dedup_by(|a, b| a.0 == b.0);
         let (_, client) = &clients[0];
-        let mut responses = fetch_statuses(client, clients.iter().map(|(addr, _)| addr.clone())).await;
+        let mut responses =
+            fetch_statuses(client, clients.iter().map(|(addr, _)| addr.clone())).await;
 
         // Take the member list from the most up-to-date endpoint.
-        let newest = ok_responses(&responses).max_by_key(|(_, status)| (status.term, status.commit_index));
+        let newest =
+            ok_responses(&responses).max_by_key(|(_, status)| (status.term, status.commit_index));
         let newest = newest.and_then(|(addr, status)| {
             let (_, client) = clients.iter().find(|(endpoint, _)| endpoint == addr)?;
             Some((client, status.clone()))
@@ -132,16 +136,27 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         ok_responses(&responses).for_each(|(_, status)| print_warnings(status));
         print_non_voter_lags(&responses);
         members.retain(|member| beyond_tunnel.iter().all(|(addr, _)| *addr != member.rpc_addr));
-        check_health(&responses, &Vec::from_iter(members.iter().map(|member| &*member.node_id)), faults)?;
+        check_health(
+            &responses,
+            &Vec::from_iter(members.iter().map(|member| &*member.node_id)),
+            faults,
+        )?;
         check_credentials(client).await?;
-        // The result of printing comes last: a closed pipe exits with success, which must not hide a fault.
+        // The result of printing comes last: a closed pipe exits with success, which must not hide
+        // a fault.
         printed
     })
 }
 
-/// Returns the members whose status cannot be requested: they are listed without an address, and none of the endpoints turned out to be them.
-fn members_without_address<'a>(members: &'a [Server], responses: &[StatusResponse]) -> Vec<&'a Server> {
-    let is_silent = |member: &Server| ok_responses(responses).all(|(_, status)| status.node_id != member.node_id);
+/// Returns the members whose status cannot be requested: they are listed without an address, and
+/// none of the endpoints turned out to be them.
+fn members_without_address<'a>(
+    members: &'a [Server],
+    responses: &[StatusResponse],
+) -> Vec<&'a Server> {
+    let is_silent = |member: &Server| {
+        ok_responses(responses).all(|(_, status)| status.node_id != member.node_id)
+    };
     members.iter().filter(|member| member.rpc_addr.is_empty() && is_silent(member)).collect()
 }
 
@@ -151,7 +166,8 @@ fn no_address_message(member: &Server) -> String {
 
 /// Prints how many committed entries each non-voter has yet to apply.
 fn print_non_voter_lags(responses: &[StatusResponse]) {
-    let committed = ok_responses(responses).map(|(_, status)| status.commit_index).max().unwrap_or(0);
+    let committed =
+        ok_responses(responses).map(|(_, status)| status.commit_index).max().unwrap_or(0);
     let non_voters = ok_responses(responses)
         .filter(|(_, status)| status.role == NON_VOTER && !status.leader.is_empty());
     for (_, status) in non_voters {
@@ -205,7 +221,10 @@ fn print_warnings(status: &Status) {
 }
 
 /// Requests the status at all addresses concurrently. Sorts the responses by address.
-async fn fetch_statuses(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<StatusResponse> {
+async fn fetch_statuses(
+    client: &Client,
+    addrs: impl Iterator<Item = String>,
+) -> Vec<StatusResponse> {
     let fetch_one = |addr: String| async move { (addr.clone(), client.status(&addr).await) };
     let mut responses = join_all(addrs.map(fetch_one)).await;
     responses.sort_by(|a, b| a.0.cmp(&b.0));
@@ -217,9 +236,11 @@ fn ok_responses(responses: &[StatusResponse]) -> impl Iterator<Item = (&String, 
     responses.iter().filter_map(|(addr, response)| Some((addr, response.as_ref().ok()?)))
 }
 
-/// Fetches the status of the `members` that are not in `responses` yet, and adds them. `source` is the status of the endpoint that `client` calls.
+/// Fetches the status of the `members` that are not in `responses` yet, and adds them. `source` is
+/// the status of the endpoint that `client` calls.
 ///
-/// If that endpoint is a tunnel, other members may be healthy but unreachable from here. Those that follow the leader are returned instead of added.
+/// If that endpoint is a tunnel, other members may be healthy but unreachable from here. Those that
+/// follow the leader are returned instead of added.
 async fn discover(
     client: &Client,
     source: &Status,
@@ -234,12 +255,14 @@ async fn discover(
     };
 
     let located = members.iter().filter(|member| !member.rpc_addr.is_empty() && !is_asked(member));
-    let asked =
-        located.map(|server| async { (fetch_member_status(client, server, &source.cluster_id).await, server.clone()) });
+    let asked = located.map(|server| async {
+        (fetch_member_status(client, server, &source.cluster_id).await, server.clone())
+    });
     let results = join_all(asked).await;
 
     let mut alive = Vec::new();
-    // Assume a tunnel only if the endpoint's own member is unreachable at its advertised address. Otherwise an unreachable member is a real fault.
+    // Assume a tunnel only if the endpoint's own member is unreachable at its advertised address.
+    // Otherwise an unreachable member is a real fault.
     if results.iter().any(|(response, _)| response.is_err())
         && let Some(own) = members.iter().find(|member| member.node_id == source.node_id)
         && fetch_member_status(client, own, &source.cluster_id).await.is_err()
@@ -257,7 +280,8 @@ async fn discover(
     beyond_tunnel
 }
 
-/// Returns the node ids of the members that have stored the log up to `committed`, and that send the leader a message during this call.
+/// Returns the node ids of the members that have stored the log up to `committed`, and that send
+/// the leader a message during this call.
 async fn caught_up_node_ids(client: &Client, committed: u64) -> Vec<String> {
     let start = Instant::now();
     loop {
@@ -272,7 +296,8 @@ async fn caught_up_node_ids(client: &Client, committed: u64) -> Vec<String> {
     }
 }
 
-/// Returns whether `member` has the committed log and is alive. Only a message from the second half of the wait counts, because an earlier one may have been in flight when the member died.
+/// Returns whether `member` has the committed log and is alive. Only a message from the second half
+/// of the wait counts, because an earlier one may have been in flight when the member died.
 fn is_following_leader(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
     member.match_index >= committed
         && waited >= POLL_INTERVAL
@@ -280,7 +305,11 @@ fn is_following_leader(member: &MemberProgress, committed: u64, waited: Duration
 }
 
 /// Requests the status at a member's advertised address. Fails if another server responds there.
-async fn fetch_member_status(client: &Client, member: &Server, cluster: &str) -> Result<Status, Error> {
+async fn fetch_member_status(
+    client: &Client,
+    member: &Server,
+    cluster: &str,
+) -> Result<Status, Error> {
     let status = client.status(&member.rpc_addr).await?;
     let other = match status.cluster_id == cluster {
         true if status.node_id == member.node_id => return Ok(status),
@@ -291,9 +320,11 @@ async fn fetch_member_status(client: &Client, member: &Server, cluster: &str) ->
     Err(Error::Unavailable { message, is_tls_failure: false })
 }
 
-/// Polls the members until they show no fault, or the time to settle is over. Returns the remaining faults.
+/// Polls the members until they show no fault, or the time to settle is over. Returns the remaining
+/// faults.
 async fn poll_until_settled(client: &Client, responses: &mut Vec<StatusResponse>) -> Vec<String> {
-    let committed = ok_responses(responses).map(|(_, status)| status.commit_index).max().unwrap_or(0);
+    let committed =
+        ok_responses(responses).map(|(_, status)| status.commit_index).max().unwrap_or(0);
     let settle_ms = ok_responses(responses).map(|(_, status)| status.settle_ms).max().unwrap_or(0);
     let deadline = Instant::now() + MIN_SETTLE_TIMEOUT.max(Duration::from_millis(settle_ms));
     loop {
@@ -311,20 +342,23 @@ async fn poll_until_settled(client: &Client, responses: &mut Vec<StatusResponse>
             }
         }
 
-        // If only a minority responded, keep polling: a leader that has just lost its majority takes some time to notice.
+        // If only a minority responded, keep polling: a leader that has just lost its majority
+        // takes some time to notice.
         let is_minority = (1..=responses.len() / 2).contains(&ok_responses(responses).count());
         if problems.is_empty() && !is_minority || Instant::now() >= deadline {
             return problems;
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
-        let addrs = responses.extract_if(.., |(_, response)| response.is_ok()).map(|(addr, _)| addr);
+        let addrs =
+            responses.extract_if(.., |(_, response)| response.is_ok()).map(|(addr, _)| addr);
         let again = fetch_statuses(client, addrs).await;
         responses.extend(again);
     }
 }
 
-/// Returns the reasons why the servers that responded are not one healthy cluster that has applied the log up to `committed`.
+/// Returns the reasons why the servers that responded are not one healthy cluster that has applied
+/// the log up to `committed`.
 fn find_faults(responses: &[StatusResponse], committed: u64) -> Vec<String> {
     let mut joined = ok_responses(responses).filter(|(_, status)| !status.cluster_id.is_empty());
     if let Some((addr, first)) = joined.next()
@@ -333,7 +367,8 @@ fn find_faults(responses: &[StatusResponse], committed: u64) -> Vec<String> {
         return vec![format!("{addr} and {other} belong to different clusters")];
     }
 
-    // The message for a lost majority already includes every member's note, so the faults below omit them in that case.
+    // The message for a lost majority already includes every member's note, so the faults below
+    // omit them in that case.
     let statuses = ok_responses(responses).map(|(_, status)| status);
     let is_majority_lost = has_lost_majority(statuses.clone());
     let remedy = is_majority_lost.then(|| lost_majority_message(statuses));
@@ -365,7 +400,8 @@ fn find_faults(responses: &[StatusResponse], committed: u64) -> Vec<String> {
         Some(format!("{} ({addr}) {problem}{cause}", status.name))
     };
 
-    let with_former_members = ok_responses(responses).filter(|(_, status)| !status.former_members.is_empty());
+    let with_former_members =
+        ok_responses(responses).filter(|(_, status)| !status.former_members.is_empty());
     let former = with_former_members.map(|(_, status)| {
         let name = &status.name;
 let servers = status.former_members.join(", ");
@@ -395,7 +431,9 @@ fn no_space_faults(responses: &[StatusResponse]) -> impl Iterator<Item = String>
     };
 
     [memory, disk].into_iter().filter_map(|(alarm, cause, remedy)| {
-        let raised = ok_responses(responses).filter(|(_, member_status)| member_status.alarms.iter().any(|raised_alarm| raised_alarm == alarm));
+        let raised = ok_responses(responses).filter(|(_, member_status)| {
+            member_status.alarms.iter().any(|raised_alarm| raised_alarm == alarm)
+        });
         let names = Vec::from_iter(raised.map(|(_, status)| status.name.as_str())).join(", ");
         (!names.is_empty()).then(|| {
             format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
@@ -410,9 +448,16 @@ fn second_cluster_message(Status { name, foreign_servers, .. }: &Status) -> Stri
     )
 }
 
-/// Returns an error if a member did not respond or has a fault, so that scripts can check the exit code. Members are counted by their `node_ids`, because several endpoints may lead to the same member.
-fn check_health(responses: &[StatusResponse], node_ids: &[&str], mut faults: Vec<String>) -> Result<(), CliError> {
-    let silent: Vec<_> = responses.iter().filter_map(|(_, response)| response.as_ref().err()).collect();
+/// Returns an error if a member did not respond or has a fault, so that scripts can check the exit
+/// code. Members are counted by their `node_ids`, because several endpoints may lead to the same
+/// member.
+fn check_health(
+    responses: &[StatusResponse],
+    node_ids: &[&str],
+    mut faults: Vec<String>,
+) -> Result<(), CliError> {
+    let silent: Vec<_> =
+        responses.iter().filter_map(|(_, response)| response.as_ref().err()).collect();
     if let Some(first) = silent.first() {
         let count = silent.len();
         let total = responses.len();
@@ -457,12 +502,17 @@ fn print_status(
     let unlocated_rows = unlocated.iter().map(|member| unreachable_row("-", &member.id));
     let mut rows = responses.iter().map(status_row).chain(unlocated_rows);
     match format {
-        OutputFormat::Plain => rows.try_for_each(|row| printer.line(format_args!("{}", row.join("\t")))),
-        OutputFormat::Table | OutputFormat::Json => printer.rows(format, &STATUS_HEADER, rows, &lines),
+        OutputFormat::Plain => {
+            rows.try_for_each(|row| printer.line(format_args!("{}", row.join("\t"))))
+        }
+        OutputFormat::Table | OutputFormat::Json => {
+            printer.rows(format, &STATUS_HEADER, rows, &lines)
+        }
     }
 }
 
-/// Returns the format of a member's store, or `None` while it is recovering and the rest of its log may still raise the format.
+/// Returns the format of a member's store, or `None` while it is recovering and the rest of its log
+/// may still raise the format.
 fn store_format(status: &Status) -> Option<u32> {
     let may_be_higher = status.recovering && status.store_format < status.latest_store_format;
     (!may_be_higher).then_some(status.store_format)
@@ -605,8 +655,12 @@ mod tests {
             (vec![leaderless("NO_LEADER")], false),
             (vec![alone(), status(|_| {})], false),
         ] {
-            let responses = Vec::from_iter(statuses.into_iter().map(|it| ("a:1".to_owned(), Ok(it))));
-            assert_eq!(find_faults(&responses, 10).concat().contains("--force-new-cluster"), expected);
+            let responses =
+                Vec::from_iter(statuses.into_iter().map(|it| ("a:1".to_owned(), Ok(it))));
+            assert_eq!(
+                find_faults(&responses, 10).concat().contains("--force-new-cluster"),
+                expected
+            );
         }
     }
 
@@ -617,7 +671,11 @@ mod tests {
             let mut member = MemberProgress::default();
             member.match_index = match_index;
             member.silent_ms = silent_ms;
-            assert_eq!(is_following_leader(&member, 10, MIN_SETTLE_TIMEOUT), expected, "{member:?}");
+            assert_eq!(
+                is_following_leader(&member, 10, MIN_SETTLE_TIMEOUT),
+                expected,
+                "{member:?}"
+            );
         }
     }
 
@@ -657,8 +715,8 @@ mod tests {
         use crate::cli::exit::CliExitCode;
         let [one, other] = responses();
         assert!(check_health(std::slice::from_ref(&one), &["a1"], Vec::new()).is_ok());
-        let some =
-            check_health(&[one, other.clone()], &["a1", "b1"], Vec::new()).expect_err("one is silent");
+        let some = check_health(&[one, other.clone()], &["a1", "b1"], Vec::new())
+            .expect_err("one is silent");
         assert_eq!(CliExitCode::from(&some), CliExitCode::Failure);
         let all = check_health(&[other], &[], Vec::new()).expect_err("all are silent");
         assert_eq!(CliExitCode::from(&all), CliExitCode::Unavailable);

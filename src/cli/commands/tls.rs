@@ -15,7 +15,8 @@ use crate::cli::input::values;
 use crate::cli::output::print;
 use crate::cli::quoting::{SuggestedCommand, display_name};
 use crate::server::certificates::{
-    CA_DAYS, CERTIFICATE_DAYS, CaFolder, CertificateSubject, MEMBER_FILES, PEER_NAME, certifies_host, subject_in,
+    CA_DAYS, CERTIFICATE_DAYS, CaFolder, CertificateSubject, MEMBER_FILES, PEER_NAME,
+    certifies_host, subject_in,
 };
 use crate::server::host_and_port;
 
@@ -111,14 +112,20 @@ fn member(args: &TlsMemberArgs) -> Result<(), CliError> {
     let first_host = dialed_host(&subject.hosts).cloned();
 
     if !args.hosts.is_empty() {
-        // `mokv tls` puts the peer name last, so a renewal keeps the last name. Other tools may put it elsewhere, so prefer the expected name if the certificate has it.
+        // `mokv tls` puts the peer name last, so a renewal keeps the last name. Other tools may put
+        // it elsewhere, so prefer the expected name if the certificate has it.
         let last = subject.hosts.last().filter(|_| !subject.hosts.contains(&args.peer_name));
         let peer_name = last.unwrap_or(&args.peer_name).clone();
         subject.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
     }
-    args.issuing.issue(&args.name, &subject, (!args.issuing.renew).then(|| member_settings(args)))?;
+    args.issuing.issue(
+        &args.name,
+        &subject,
+        (!args.issuing.renew).then(|| member_settings(args)),
+    )?;
 
-    // Only warn if the old host is missing, because the member may be about to move to another address.
+    // Only warn if the old host is missing, because the member may be about to move to another
+    // address.
     if args.issuing.renew
         && let Some(host) = bound_host(&folder).or(first_host)
         && !certifies_host(&folder, &host)
@@ -150,10 +157,15 @@ fn bound_host(folder: &Path) -> Option<String> {
 }
 
 impl IssueArgs {
-    /// Returns the subject of the existing certificate with `--renew`, or else a new subject without hosts.
+    /// Returns the subject of the existing certificate with `--renew`, or else a new subject
+    /// without hosts.
     fn subject(&self, name: &str, is_member: bool) -> Result<CertificateSubject, CliError> {
         if !self.renew {
-            return Ok(CertificateSubject { common_name: name.to_owned(), hosts: Vec::new(), is_member });
+            return Ok(CertificateSubject {
+                common_name: name.to_owned(),
+                hosts: Vec::new(),
+                is_member,
+            });
         }
         let folder = self.dir.join(name);
         if let Ok(false) = folder.try_exists() {
@@ -167,14 +179,20 @@ impl IssueArgs {
         if subject.is_member != is_member {
             let (kind, verb) =
                 if subject.is_member { ("member", "tls member") } else { ("client", "tls client") };
-            let renewal = SuggestedCommand::local(verb).operand(name).flag("renew").option("dir", &self.dir);
+            let renewal =
+                SuggestedCommand::local(verb).operand(name).flag("renew").option("dir", &self.dir);
             return Err(with_path(&folder, format!("it belongs to a {kind}"))
                 .with_remedy(format!("use `{renewal}`")));
         }
         Ok(subject)
     }
 
-    fn issue(&self, name: &str, subject: &CertificateSubject, settings: Option<String>) -> Result<(), CliError> {
+    fn issue(
+        &self,
+        name: &str,
+        subject: &CertificateSubject,
+        settings: Option<String>,
+    ) -> Result<(), CliError> {
         let folder = self.dir.join(name);
         let days = self.days.unwrap_or(CERTIFICATE_DAYS);
         let write = if self.renew { CaFolder::reissue } else { CaFolder::issue };
@@ -184,7 +202,8 @@ impl IssueArgs {
             std::fs::write(&path, settings).map_err(|error| with_path(&path, error))?;
         }
 
-        let names = if subject.is_member { &subject.hosts.join(", ") } else { &subject.common_name };
+        let names =
+            if subject.is_member { &subject.hosts.join(", ") } else { &subject.common_name };
         self.report(&format!("the certificate in {} for {names}", display_name(&folder)), days)
     }
 

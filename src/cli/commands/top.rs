@@ -58,7 +58,8 @@ pub(crate) struct TopArgs {
     client: ClientArgs,
 }
 
-// The variants must be in the order of the array that `amounts` returns, because they are used as indexes into it.
+// The variants must be in the order of the array that `amounts` returns, because they are used as
+// indexes into it.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum TopSortKey {
     Calls,
@@ -94,16 +95,20 @@ pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
     })
 }
 
-/// Redraws the tables until a signal ends the process. Keeps going if the cluster is unavailable or times out.
+/// Redraws the tables until a signal ends the process. Keeps going if the cluster is unavailable or
+/// times out.
 async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
     let mut response = Ok(client.top().await?);
     loop {
         match response {
             Ok(mut top) => {
-                let lines =
-                    rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| size.ws_row.into());
-                let fitting =
-                    if lines == 0 { DEFAULT_ROWS } else { usize::saturating_sub(lines, FRAME_LINES) / 4 };
+                let lines = rustix::termios::tcgetwinsize(io::stdout())
+                    .map_or(0, |size| size.ws_row.into());
+                let fitting = if lines == 0 {
+                    DEFAULT_ROWS
+                } else {
+                    usize::saturating_sub(lines, FRAME_LINES) / 4
+                };
                 sort_and_truncate(&mut top, args.sort, args.limit.unwrap_or(fitting.max(1)));
 
                 // ANSI escapes: move the cursor home, clear the screen, and turn off line wrapping.
@@ -230,8 +235,13 @@ fn cell(name: &impl AsRef<[u8]>) -> String {
 }
 
 fn rate_cells(rates: Option<Rates>) -> [String; 4] {
-    let number =
-        |amount: f64| if amount == 0.0 || amount >= 9.95 { format!("{amount:.0}") } else { format!("{amount:.1}") };
+    let number = |amount: f64| {
+        if amount == 0.0 || amount >= 9.95 {
+            format!("{amount:.0}")
+        } else {
+            format!("{amount:.1}")
+        }
+    };
     let [calls, bytes, seconds, errors] = amounts(rates);
     [
         number(calls),
@@ -252,7 +262,8 @@ fn as_json(top: &Top) -> Value {
     };
 
     let rates = |rates| {
-        let [calls, bytes, seconds, errors] = amounts(rates).map(|amount| (amount * 1e4).round() / 1e4);
+        let [calls, bytes, seconds, errors] =
+            amounts(rates).map(|amount| (amount * 1e4).round() / 1e4);
         json!({"calls": calls, "bytes": bytes, "seconds": seconds, "errors": errors})
     };
 

@@ -71,7 +71,8 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
         let response = client.txn(request).await?;
         let has_run_branch = response.succeeded || has_other_branch;
 
-        // Report a false comparison before the result of printing, because a closed pipe exits with success.
+        // Report a false comparison before the result of printing, because a closed pipe exits with
+        // success.
         let printed = print(response, format);
         if !has_run_branch {
             return Err(failed!("a comparison is false; nothing was written"));
@@ -80,7 +81,8 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
     })
 }
 
-/// Rejects a transaction that is empty, or has a failure branch without a comparison. Such input usually comes from an unset variable or a failed pipeline, and running it would report success.
+/// Rejects a transaction that is empty, or has a failure branch without a comparison. Such input
+/// usually comes from an unset variable or a failed pipeline, and running it would report success.
 fn check_parts(request: &TxnRequest) -> Result<(), &'static str> {
     if !request.compare.is_empty() {
         Ok(())
@@ -119,7 +121,9 @@ fn print(response: TxnResponse, format: OutputFormat) -> Result<(), CliError> {
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
-    // A part that has only comments is probably an accident, and shifts the later operations to the wrong part. `comment` is the line number of the first comment while the current part has nothing else. `lone_comment` is that of an earlier part that ended so.
+    // A part that has only comments is probably an accident, and shifts the later operations to the
+    // wrong part. `comment` is the line number of the first comment while the current part has
+    // nothing else. `lone_comment` is that of an earlier part that ended so.
     let mut comment = None;
     let mut lone_comment = None;
     let mut is_empty = true;
@@ -229,7 +233,8 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     let keys = || match (&words[1..], &flags[..]) {
         ([key], []) => Ok(Keys::from(key)),
         ([key], ["--prefix"]) => Ok(Keys::prefix(key)),
-        // As in etcdctl, an empty end means one key, and a zero byte means no end. An empty key is passed on as a single key, which the server rejects.
+        // As in etcdctl, an empty end means one key, and a zero byte means no end. An empty key is
+        // passed on as a single key, which the server rejects.
         ([key, []] | [key @ [], _], []) => Ok(Keys::from(key)),
         ([key], ["--from-key"]) | ([key, [0]], []) => Ok(Keys::starting_at(key)),
         ([key, end], []) => Ok(Keys::between(key, end)),
@@ -247,7 +252,8 @@ fn operation(line: &str) -> Result<RequestOp, String> {
             );
         }
         ([b"get", ..], _) => RangeRequest { keys_only, ..RangeRequest::new(keys()?) }.into(),
-        // An empty key usually comes from an unset variable. With `--prefix` or `--from-key`, it would delete all keys.
+        // An empty key usually comes from an unset variable. With `--prefix` or `--from-key`, it
+        // would delete all keys.
         ([b"del", [], ..], _) => {
             return Err(
                 r#"the key is empty; to remove all keys, write del "\x00" --from-key"#.into()
@@ -275,7 +281,8 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
             "--" if takes_flags => takes_flags = false,
             _ if takes_flags && is_flag(word) => flags.push(word),
             _ if word.starts_with('#') && words.len() >= required => break,
-            // This word would be the end of a range. Reject it if it looks like an unknown flag, even one with a typographic dash.
+            // This word would be the end of a range. Reject it if it looks like an unknown flag,
+            // even one with a typographic dash.
             _ if takes_flags && words.len() == 2 && required == 2 => {
                 if let Some(mark) = typography::leading_dash(word) {
                     return Err(typography::error_message(word, mark));

@@ -1,4 +1,5 @@
-//! The unparsed setting values from one source (flags, environment or config file), and the errors that settings can have.
+//! The unparsed setting values from one source (flags, environment or config file), and the errors
+//! that settings can have.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +11,8 @@ use crate::cli::exit::CliError;
 pub(crate) struct SettingValue {
     /// The value. Commas separate the items of a list.
     pub(super) text: String,
-    /// Where the value was set, for messages: `--rpc-port`, `MOKV_RPC_PORT` or `mokv.yaml: rpc-port`.
+    /// Where the value was set, for messages: `--rpc-port`, `MOKV_RPC_PORT` or
+    /// `mokv.yaml: rpc-port`.
     pub(super) origin: String,
 }
 

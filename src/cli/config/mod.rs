@@ -4,7 +4,10 @@
 //!   flag  >  MOKV_* environment  >  YAML file  >  default
 //! ```
 //!
-//! Every source yields plain text for a setting in `table.rs`, and the text is parsed only after the sources are merged. So a value means the same and fails in the same way in each source, and an error names the source. The keys of the file are the names of the flags. `etcd/` translates etcd's flags into the same settings.
+//! Every source yields plain text for a setting in `table.rs`, and the text is parsed only after
+//! the sources are merged. So a value means the same and fails in the same way in each source, and
+//! an error names the source. The keys of the file are the names of the flags. `etcd/` translates
+//! etcd's flags into the same settings.
 
 pub(super) mod etcd;
 mod layer;
@@ -18,7 +21,7 @@ mod tuning;
 pub(super) mod yaml;
 
 pub(super) use layer::ConfigError;
-pub(super) use ports::{ServeOptions, ListenerFlags};
+pub(super) use ports::{ListenerFlags, ServeOptions};
 pub(super) use report::{ConfigArgs, print};
 pub(super) use resolve::{ResolvedSettings, given_data_dir, resolve, resolve_with};
 pub(super) use sources::{ServeArgs, env_names};
@@ -38,7 +41,11 @@ mod tests {
     use crate::server::{IoBackend, LogFormat, MemberSettings, MembershipPolicy, ServerSettings};
 
     /// Returns the settings from the text of a file, some variables and a command line.
-    fn resolve_settings(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<ServerSettings, String> {
+    fn resolve_settings(
+        yaml: &str,
+        env: &[(&str, &str)],
+        line: &str,
+    ) -> Result<ServerSettings, String> {
         options(yaml, env, line).map(|it| it.server)
     }
 
@@ -57,8 +64,8 @@ mod tests {
             env.iter().find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
         };
         let file_name = file.path().display().to_string();
-        let settings =
-            resolve_with(&args, &lookup).map(|it| ServeOptions { server: it.settings, ports: it.ports });
+        let settings = resolve_with(&args, &lookup)
+            .map(|it| ServeOptions { server: it.settings, ports: it.ports });
         settings.map_err(|error| error.to_string().replace(&file_name, "x.yaml"))
     }
 
@@ -302,8 +309,8 @@ mod tests {
             ("data-dir: /d\u{a0}# here", "U+00A0"),
             ("data-dir: /d\u{200b}", "U+200B"),
         ] {
-            let error =
-                resolve_settings(&format!("shards: 1 # it’s “one”\n{yaml}\n"), &[], "").expect_err(yaml);
+            let error = resolve_settings(&format!("shards: 1 # it’s “one”\n{yaml}\n"), &[], "")
+                .expect_err(yaml);
             assert!(error.starts_with("x.yaml: ") && error.contains(cause), "{error}");
         }
         for (yaml, dir) in [
@@ -320,7 +327,10 @@ mod tests {
     fn bootstrap_needs_no_value_and_can_be_overridden() {
         assert!(resolve_settings("", &[], "--bootstrap").expect("valid").member.bootstrap);
         assert!(
-            !resolve_settings("bootstrap: true", &[], "--bootstrap=false").expect("valid").member.bootstrap
+            !resolve_settings("bootstrap: true", &[], "--bootstrap=false")
+                .expect("valid")
+                .member
+                .bootstrap
         );
         assert!(
             resolve_settings("bootstrap: true", &[("MOKV_BOOTSTRAP", "")], "")

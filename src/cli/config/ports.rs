@@ -15,8 +15,8 @@ use rustls::pki_types::ServerName;
 use crate::cli::quoting::quote;
 use crate::server::certificates::PEER_NAME;
 use crate::server::{
-    ListenAddr, NamedFile, NetworkSettings, PeerRule, ListenerScheme, ListenerServices, ServerSettings, SettingsError, TlsConfig,
-    host_and_port,
+    ListenAddr, ListenerScheme, ListenerServices, NamedFile, NetworkSettings, PeerRule,
+    ServerSettings, SettingsError, TlsConfig, host_and_port,
 };
 
 /// The parsed values of all settings in [`SETTINGS`](super::table::SETTINGS).
@@ -31,7 +31,8 @@ pub(crate) struct ServeOptions {
 pub(crate) struct ListenerFlags {
     pub(crate) rpc: u16,
     pub(crate) metrics: u16,
-    /// The IP address of all listeners. By default they listen on the addresses of the host in `bind_addr`.
+    /// The IP address of all listeners. By default they listen on the addresses of the host in
+    /// `bind_addr`.
     pub(crate) listen_ip: Option<IpAddr>,
     /// This and the next three files enable TLS. Either all or none must be set.
     pub(crate) cert_file: PathBuf,
@@ -45,13 +46,15 @@ pub(crate) struct ListenerFlags {
     pub(crate) allow_plaintext: bool,
 }
 
-/// How the server uses client certificates. In every mode, a certificate that a client presents must be valid.
+/// How the server uses client certificates. In every mode, a certificate that a client presents
+/// must be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub(crate) enum ClientCertAuth {
     /// A certificate is not required, and its common name is not used as the user.
     #[strum(to_string = "false")]
     Off,
-    /// A certificate is not required. If a client presents one, its common name is the client's user.
+    /// A certificate is not required. If a client presents one, its common name is the client's
+    /// user.
     #[strum(to_string = "optional")]
     Optional,
     /// Every client must present a certificate, whose common name is the client's user.
@@ -78,7 +81,8 @@ impl Default for ListenerFlags {
 }
 
 impl ServeOptions {
-    /// Validates the port and TLS flags, and derives `server.network` and the advertised client address from them.
+    /// Validates the port and TLS flags, and derives `server.network` and the advertised client
+    /// address from them.
     pub(crate) fn derive_network(&mut self) -> Result<(), SettingsError> {
         let ServeOptions { server, ports } = self;
         let Some((_, peer_port)) = host_and_port(&server.bind_addr) else {

@@ -45,7 +45,8 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     warnings.extend(check_data_dir_is_set(&server));
     let options = ServeOptions { server, ports };
 
-    for warning in warnings.iter().map(ToString::to_string).chain(etcd::unread_variables_warning()) {
+    for warning in warnings.iter().map(ToString::to_string).chain(etcd::unread_variables_warning())
+    {
         print_stderr(&format!("mokv: {warning}"));
     }
 

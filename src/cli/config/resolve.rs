@@ -1,14 +1,15 @@
-//! Parses and validates the merged setting values, and warns about values that are probably mistakes.
+//! Parses and validates the merged setting values, and warns about values that are probably
+//! mistakes.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use super::layer::{ConfigError, SettingValue, SettingsLayer};
-use super::ports::{ServeOptions, ListenerFlags};
+use super::ports::{ListenerFlags, ServeOptions};
 use super::sources::{ServeArgs, env_names, merge};
 use super::table::SETTINGS;
 use crate::cli::input::environment::{self, UnknownVariable};
-use crate::server::preflight::{PreflightCheck, CheckResult, check_data_dir_is_set};
+use crate::server::preflight::{CheckResult, PreflightCheck, check_data_dir_is_set};
 use crate::server::{ServerSettings, SettingsError};
 
 /// Validated settings, with warnings about probable mistakes.
@@ -30,7 +31,8 @@ pub(crate) fn resolve(args: &ServeArgs) -> Result<ResolvedSettings, ConfigError>
     }
 }
 
-/// Returns the settings from the flags, the variables of `env`, and the config file. They may lack a data directory.
+/// Returns the settings from the flags, the variables of `env`, and the config file. They may lack
+/// a data directory.
 pub(crate) fn resolve_with(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
@@ -38,17 +40,22 @@ pub(crate) fn resolve_with(
     apply(ServerSettings::default(), merge(args, env)?, ServeOptions::derive_network)
 }
 
-/// Returns the data directory, if any source sets it. The other settings are not validated, because they may be incomplete: a command run in the server's container inherits the server's variables, but not its flags.
+/// Returns the data directory, if any source sets it. The other settings are not validated, because
+/// they may be incomplete: a command run in the server's container inherits the server's variables,
+/// but not its flags.
 pub(crate) fn given_data_dir(args: &ServeArgs) -> Result<Option<PathBuf>, ConfigError> {
     let mut merged = merge(args, &|name| std::env::var_os(name))?;
     merged.retain(|name, _| *name == "data-dir");
     if merged.is_empty() {
         return Ok(None);
     }
-    Ok(Some(apply(ServerSettings::default(), merged, ServeOptions::derive_network)?.settings.data_dir))
+    Ok(Some(
+        apply(ServerSettings::default(), merged, ServeOptions::derive_network)?.settings.data_dir,
+    ))
 }
 
-/// Returns the settings for `mokv etcd`. `flags`, translated from etcd's flags, override the `MOKV_*` sources, which override `defaults`.
+/// Returns the settings for `mokv etcd`. `flags`, translated from etcd's flags, override the
+/// `MOKV_*` sources, which override `defaults`.
 pub(super) fn resolve_for_etcd(
     defaults: ServerSettings,
     flags: SettingsLayer,
@@ -62,7 +69,8 @@ pub(super) fn resolve_for_etcd(
     apply(defaults, merged, |_| Ok(()))
 }
 
-/// Parses the values in `merged`, applies them to `defaults`, and validates the result. `complete` then fills in derived settings.
+/// Parses the values in `merged`, applies them to `defaults`, and validates the result. `complete`
+/// then fills in derived settings.
 pub(super) fn apply(
     defaults: ServerSettings,
     merged: SettingsLayer,

@@ -1,4 +1,5 @@
-//! Collects the unparsed values of a server's settings from flags, `MOKV_*` variables and a YAML file.
+//! Collects the unparsed values of a server's settings from flags, `MOKV_*` variables and a YAML
+//! file.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -7,11 +8,11 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::layer::{ConfigError, SettingValue, SettingsLayer};
-use super::table::{SETTINGS, SettingSpec, SettingShape, SettingTag, has_tag};
+use super::table::{SETTINGS, SettingShape, SettingSpec, SettingTag, has_tag};
 use super::yaml::{self, YamlNode, YamlScalarType};
-use crate::cli::input::environment::{is_service_link, closest_name};
+use crate::cli::input::environment::{closest_name, is_service_link};
 use crate::cli::input::values;
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 
 /// The maximum edit distance between an unknown key and the key that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
@@ -69,7 +70,9 @@ fn flag(setting: &SettingSpec) -> Arg {
     let flag = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(help);
     match setting.shape {
         SettingShape::One | SettingShape::Text => flag,
-        SettingShape::Switch => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
+        SettingShape::Switch => {
+            flag.num_args(0..=1).require_equals(true).default_missing_value("true")
+        }
         SettingShape::List => flag.action(ArgAction::Append),
     }
 }
@@ -80,13 +83,18 @@ pub(crate) fn env_names() -> impl Iterator<Item = String> {
 }
 
 impl ServeArgs {
-    /// Returns where a setting that identifies a `mokv serve` server (its data directory, name, addresses or TLS) was set, if any was. The other settings only tune a server, and also apply with etcd's flags.
+    /// Returns where a setting that identifies a `mokv serve` server (its data directory, name,
+    /// addresses or TLS) was set, if any was. The other settings only tune a server, and also apply
+    /// with etcd's flags.
     pub(crate) fn server_identifying_origin(
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Option<String>, ConfigError> {
         let identifies_server = |name: &str| has_tag(name, SettingTag::Server);
-        Ok(merge(self, env)?.into_iter().find(|(name, _)| identifies_server(name)).map(|(_, given)| given.origin))
+        Ok(merge(self, env)?
+            .into_iter()
+            .find(|(name, _)| identifies_server(name))
+            .map(|(_, given)| given.origin))
     }
 
     /// Returns the config file that the flag or the variable names.
@@ -94,8 +102,7 @@ impl ServeArgs {
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Option<PathBuf>, ConfigError> {
-        let from_env =
-            || env(CONFIG_FILE_ENV).filter(|text| !text.is_empty()).map(PathBuf::from);
+        let from_env = || env(CONFIG_FILE_ENV).filter(|text| !text.is_empty()).map(PathBuf::from);
         let path = self.config_file.clone().or_else(from_env).map(values::expand_home);
         path.transpose()
             .map_err(|problem| ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem })
@@ -104,8 +111,9 @@ impl ServeArgs {
     /// Returns the environment variables that are equivalent to these flags.
     pub(crate) fn to_variables(&self) -> Vec<(OsString, OsString)> {
         let file = self.config_file.iter().map(|path| (CONFIG_FILE_ENV.into(), path.into()));
-        let variable =
-            |setting: &SettingSpec| Some((setting.variable().into(), (&self.flags.get(setting.name)?.text).into()));
+        let variable = |setting: &SettingSpec| {
+            Some((setting.variable().into(), (&self.flags.get(setting.name)?.text).into()))
+        };
         SETTINGS.iter().filter_map(variable).chain(file).collect()
     }
 }
@@ -182,7 +190,9 @@ fn text_of(setting: &SettingSpec, value: &YamlNode) -> Result<Option<String>, St
     }
     match (value, setting.shape) {
         (YamlNode::Scalar(scalar), _) if scalar.kind == YamlScalarType::Null => Ok(None),
-        (YamlNode::Scalar(scalar), SettingShape::One | SettingShape::Switch) => Ok(Some(scalar.normalized())),
+        (YamlNode::Scalar(scalar), SettingShape::One | SettingShape::Switch) => {
+            Ok(Some(scalar.normalized()))
+        }
         (YamlNode::Scalar(_), _) | (_, SettingShape::List) => value.list_text().map(Some),
         _ => Err(format!("expected one value, found {value}")),
     }

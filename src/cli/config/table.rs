@@ -1,4 +1,6 @@
-//! Declares every server setting, once. A setting's flag, environment variable, YAML key, help text, line in `mokv config` and row in docs/reference/configuration.md are all generated from [`SETTINGS`]. Its default comes from [`ServeOptions`].
+//! Declares every server setting, once. A setting's flag, environment variable, YAML key, help
+//! text, line in `mokv config` and row in docs/reference/configuration.md are all generated from
+//! [`SETTINGS`]. Its default comes from [`ServeOptions`].
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -34,11 +36,15 @@ pub(in crate::cli) struct SettingSpec {
 /// A property of a setting that commands other than `mokv serve` need.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SettingTag {
-    /// The setting identifies a particular server, such as its directory or address. Other settings only tune a server.
+    /// The setting identifies a particular server, such as its directory or address. Other settings
+    /// only tune a server.
     Server,
-    /// The setting affects how a server bootstraps or joins a cluster, so `mokv dev` does not accept it.
+    /// The setting affects how a server bootstraps or joins a cluster, so `mokv dev` does not
+    /// accept it.
     Bootstrap,
-    /// The setting names a file of one server. `mokv dev` does not inherit it from the environment or a config file, or it would append to that server's audit log, or sign tokens with its key.
+    /// The setting names a file of one server. `mokv dev` does not inherit it from the environment
+    /// or a config file, or it would append to that server's audit log, or sign tokens with its
+    /// key.
     File,
     /// `mokv etcd` has a flag with the same name and meaning.
     Etcd,
@@ -56,7 +62,8 @@ pub(super) enum SettingShape {
     List,
 }
 
-/// Makes a table of rows `"name" [tags] => field: kind, "help", default "description";`. Tags and default are optional.
+/// Makes a table of rows `"name" [tags] => field: kind, "help", default "description";`. Tags and
+/// default are optional.
 macro_rules! settings {
     ($($name:literal $([$($tag:ident),+])? => $($field:ident).+: $kind:expr, $help:literal $(, default $default:literal)?;)*) => {
         &[$(SettingSpec {
@@ -239,7 +246,8 @@ const OPTIONAL_SIZE: SettingKind<Option<usize>> = SettingKind {
     parse: |text| values::size(text).map(Some),
     show: |size| size.map_or_default(|size| size.to_string()),
 };
-const SWITCH: SettingKind<bool> = SettingKind { shape: SettingShape::Switch, ..scalar("BOOL", boolean) };
+const SWITCH: SettingKind<bool> =
+    SettingKind { shape: SettingShape::Switch, ..scalar("BOOL", boolean) };
 const OPTIONAL_SWITCH: SettingKind<Option<bool>> = SettingKind {
     value_name: "BOOL",
     shape: SettingShape::Switch,
@@ -261,7 +269,8 @@ const MILLISECONDS: SettingKind<u64> = SettingKind {
     show: |ms| duration::format(Duration::from_millis(*ms)),
     ..scalar("TIME", values::milliseconds)
 };
-/// A duration that needs a unit, for settings where a plain number could be mistaken for seconds or minutes.
+/// A duration that needs a unit, for settings where a plain number could be mistaken for seconds or
+/// minutes.
 const TIME_WITH_UNIT: SettingKind<u64> = SettingKind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match text.parse::<u64>() {
@@ -296,9 +305,14 @@ const SECONDS: SettingKind<u64> = SettingKind {
         })
     })
 };
-const TOKEN: SettingKind<Option<JwtConfig>> =
-    SettingKind { value_name: "KIND", shape: SettingShape::Text, parse: token::parse, show: token::show };
-const COST: SettingKind<u32> = scalar("COST", |text| parsed(text, "a cost; give a number from 4 to 31"));
+const TOKEN: SettingKind<Option<JwtConfig>> = SettingKind {
+    value_name: "KIND",
+    shape: SettingShape::Text,
+    parse: token::parse,
+    show: token::show,
+};
+const COST: SettingKind<u32> =
+    scalar("COST", |text| parsed(text, "a cost; give a number from 4 to 31"));
 const IP: SettingKind<Option<IpAddr>> = SettingKind {
     value_name: "IP",
     shape: SettingShape::One,
@@ -317,8 +331,11 @@ const fn text(value_name: &'static str) -> SettingKind<String> {
     SettingKind { shape: SettingShape::Text, ..scalar(value_name, |text| Ok(text.to_owned())) }
 }
 
-/// Returns the kind for an enum setting, whose variants are parsed case-insensitively from their `Display` form.
-const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static str) -> SettingKind<T> {
+/// Returns the kind for an enum setting, whose variants are parsed case-insensitively from their
+/// `Display` form.
+const fn choice<T: strum::VariantArray + Display + Copy>(
+    value_name: &'static str,
+) -> SettingKind<T> {
     scalar(value_name, |text| {
         let names: Vec<String> = T::VARIANTS.iter().map(T::to_string).collect();
         let index = names.iter().position(|name| name.eq_ignore_ascii_case(text));

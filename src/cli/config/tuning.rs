@@ -1,6 +1,9 @@
 //! Selects the settings that `mokv dev` passes to its servers.
 //!
-//! All settings apply, except those that identify a particular server: `mokv dev` chooses these itself, and rejects their flags. In an environment variable or a config file, such a setting is probably meant for another server, as in the container image. It is then skipped with a warning, and the cluster starts with the remaining settings, such as production's limits.
+//! All settings apply, except those that identify a particular server: `mokv dev` chooses these
+//! itself, and rejects their flags. In an environment variable or a config file, such a setting is
+//! probably meant for another server, as in the container image. It is then skipped with a warning,
+//! and the cluster starts with the remaining settings, such as production's limits.
 
 use std::ffi::OsString;
 
@@ -12,7 +15,8 @@ use super::sources::{CONFIG_FILE_ENV, HEADING, ServeArgs, merge};
 use super::table::{SETTINGS, SettingTag, has_tag};
 use crate::server::ServerSettings;
 
-/// The flags of a server, without `--data-dir`. Flags that `mokv dev` rejects are hidden from its help.
+/// The flags of a server, without `--data-dir`. Flags that `mokv dev` rejects are hidden from its
+/// help.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DevTuningArgs(ServeArgs);
 
@@ -78,7 +82,9 @@ impl DevTuningArgs {
         });
 
         // Default to one executor per server, because all servers share this machine's cores.
-        merged.entry("shards").or_insert_with(|| SettingValue::new("1".to_owned(), "--shards".to_owned()));
+        merged
+            .entry("shards")
+            .or_insert_with(|| SettingValue::new("1".to_owned(), "--shards".to_owned()));
 
         let flags = merged.iter().map(|(name, given)| format!("--{name}={}", given.text)).collect();
         let settings = apply(ServerSettings::default(), merged, |_| Ok(()))?.settings;
@@ -87,7 +93,8 @@ impl DevTuningArgs {
 }
 
 impl DevTuning {
-    /// Returns the environment variables that could point a command at the files or addresses of another server.
+    /// Returns the environment variables that could point a command at the files or addresses of
+    /// another server.
     pub(crate) fn server_specific_variables() -> impl Iterator<Item = String> {
         let settings = SETTINGS.iter().filter(|setting| is_server_specific(setting.name));
         settings.map(|setting| setting.variable()).chain([CONFIG_FILE_ENV.to_owned()])
@@ -98,7 +105,8 @@ fn is_server_specific(name: &str) -> bool {
     remedy(name).is_some() || has_tag(name, SettingTag::File)
 }
 
-/// Returns what to do instead if `mokv dev` does not accept the setting `name`, or `None` if it does.
+/// Returns what to do instead if `mokv dev` does not accept the setting `name`, or `None` if it
+/// does.
 fn remedy(name: &str) -> Option<&'static str> {
     match name {
         "rpc-port" | "bind-addr" => Some("give --base-port"),

@@ -1,12 +1,18 @@
 //! Parses a YAML file into a tree that keeps each scalar as it was written.
 //!
-//! A normal YAML loader turns `2024.10` into the number 2024.1, which would corrupt names and paths. So the tree is built from the parser's events, which have the original text.
+//! A normal YAML loader turns `2024.10` into the number 2024.1, which would corrupt names and
+//! paths. So the tree is built from the parser's events, which have the original text.
 //!
-//! The parser implements YAML 1.2, whereas etcd reads YAML 1.1. A file is rejected if that difference would silently change its meaning.
+//! The parser implements YAML 1.2, whereas etcd reads YAML 1.1. A file is rejected if that
+//! difference would silently change its meaning.
 //!
-//! Like certificates, keys and the input of `txn` and `import`, a file may have a byte order mark (UTF-8 or UTF-16), Windows line endings and `#` comments. It may also have anchors, aliases and merge keys. A key without a value, or with `null` or `~`, counts as not set.
+//! Like certificates, keys and the input of `txn` and `import`, a file may have a byte order mark
+//! (UTF-8 or UTF-16), Windows line endings and `#` comments. It may also have anchors, aliases and
+//! merge keys. A key without a value, or with `null` or `~`, counts as not set.
 //!
-//! etcd reads `data-dir: 2024.10` as the directory `2024.1`, so a server does not start if that directory holds data. Typographic characters, such as curly quotes, are rejected outside straight quotes, except in the name of an existing data directory.
+//! etcd reads `data-dir: 2024.10` as the directory `2024.1`, so a server does not start if that
+//! directory holds data. Typographic characters, such as curly quotes, are rejected outside
+//! straight quotes, except in the name of an existing data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, mem};
@@ -19,7 +25,8 @@ use crate::cli::quoting::quote;
 
 /// The maximum nesting depth of lists and mappings. No valid file has more than five levels.
 const MAX_DEPTH: usize = 32;
-/// The memory limit for a file's tree. Each alias is expanded into a copy, so without a limit a short file could exhaust the memory.
+/// The memory limit for a file's tree. Each alias is expanded into a copy, so without a limit a
+/// short file could exhaust the memory.
 const MAX_TREE_BYTES: usize = 128 << 20;
 /// The estimated memory of a node, without its text.
 const NODE_BYTES: usize = 96;
@@ -64,7 +71,9 @@ impl YamlNode {
     /// Returns the node's text if it is a string scalar, as a valid key is.
     pub(in crate::cli) fn name(&self) -> Option<&str> {
         match self {
-            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Text, written, .. }) => Some(written),
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Text, written, .. }) => {
+                Some(written)
+            }
             _ => None,
         }
     }
@@ -75,7 +84,9 @@ impl YamlNode {
             YamlNode::Scalar(YamlScalar { written, .. }) if written.contains(',') => {
                 Err(format!("the item {} must not contain a comma", quote(written)))
             }
-            YamlNode::Scalar(element) if element.kind != YamlScalarType::Null || element.is_null_word() => {
+            YamlNode::Scalar(element)
+                if element.kind != YamlScalarType::Null || element.is_null_word() =>
+            {
                 Ok(element.written.clone())
             }
             _ => Err("expected a list of texts".to_owned()),
@@ -89,11 +100,17 @@ impl YamlNode {
         }
     }
 
-    /// Rejects a data directory name that etcd would have read differently, if the directory of that other reading holds data. `suffix` is appended to both names.
+    /// Rejects a data directory name that etcd would have read differently, if the directory of
+    /// that other reading holds data. `suffix` is appended to both names.
     ///
-    /// etcd and mökv 0.2 read `2024.10` as `2024.1`. Using the literal name would start in an empty directory, where a single member bootstraps a new cluster.
+    /// etcd and mökv 0.2 read `2024.10` as `2024.1`. Using the literal name would start in an empty
+    /// directory, where a single member bootstraps a new cluster.
     pub(super) fn check_directory(&self, suffix: &str) -> Result<(), String> {
-        let YamlNode::Scalar(scalar @ YamlScalar { kind: YamlScalarType::Number | YamlScalarType::Bool, written, .. }) = self
+        let YamlNode::Scalar(
+            scalar @ YamlScalar {
+                kind: YamlScalarType::Number | YamlScalarType::Bool, written, ..
+            },
+        ) = self
         else {
             return Ok(());
         };
@@ -108,7 +125,8 @@ impl YamlNode {
 }
 
 impl YamlScalar {
-    /// Returns the canonical form of the value as YAML interprets it: `16` for `0x10`, and empty for `null`.
+    /// Returns the canonical form of the value as YAML interprets it: `16` for `0x10`, and empty
+    /// for `null`.
     pub(in crate::cli) fn typed(&self) -> String {
         match self.kind {
             YamlScalarType::Null => String::new(),
@@ -118,17 +136,21 @@ impl YamlScalar {
         }
     }
 
-    /// Like [`Self::typed`], but writes any whole number as a plain integer. Templates print large numbers as `8.589934592e+09`, and YAML 1.1, which etcd reads, allows `8_589_934_592`.
+    /// Like [`Self::typed`], but writes any whole number as a plain integer. Templates print large
+    /// numbers as `8.589934592e+09`, and YAML 1.1, which etcd reads, allows `8_589_934_592`.
     pub(in crate::cli) fn normalized(&self) -> String {
         let typed = self.typed();
         match (typed.replace('_', ""), typed.parse::<f64>()) {
             (digits, _) if digits.parse::<i128>().is_ok() => digits,
-            (_, Ok(float)) if self.kind == YamlScalarType::Number && float.fract() == 0.0 => format!("{float:.0}"),
+            (_, Ok(float)) if self.kind == YamlScalarType::Number && float.fract() == 0.0 => {
+                format!("{float:.0}")
+            }
             _ => typed,
         }
     }
 
-    /// Returns whether this is the word `null`, `Null` or `NULL`, which in a list could be meant as a name.
+    /// Returns whether this is the word `null`, `Null` or `NULL`, which in a list could be meant as
+    /// a name.
     fn is_null_word(&self) -> bool {
         self.kind == YamlScalarType::Null && self.written.eq_ignore_ascii_case("null")
     }
@@ -158,7 +180,8 @@ impl YamlScalarType {
     }
 }
 
-/// Returns the canonical form of `text` if it is a finite number. Digits with a leading zero count as text.
+/// Returns the canonical form of `text` if it is a finite number. Digits with a leading zero count
+/// as text.
 fn number(text: &str) -> Option<String> {
     let digits = text.trim_prefix('+');
     let integer = match digits.split_at_checked(2) {
@@ -183,10 +206,13 @@ pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<YamlMapping>, String>
         format!("line {line}: it is not UTF-8; save the file in that encoding")
     })?;
     check_line_breaks(text)?;
-    let mut reader = YamlReader { events: parser(text), anchors: BTreeMap::new(), bytes: 0, line: 1 };
+    let mut reader =
+        YamlReader { events: parser(text), anchors: BTreeMap::new(), bytes: 0, line: 1 };
 
     let mut documents = Vec::new();
-    while let Some(root) = reader.node(0).map_err(|problem| format!("line {}: {problem}", reader.line))? {
+    while let Some(root) =
+        reader.node(0).map_err(|problem| format!("line {}: {problem}", reader.line))?
+    {
         match root {
             YamlNode::Mapping(mapping) => documents.push(mapping),
             YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => {}
@@ -199,7 +225,9 @@ pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<YamlMapping>, String>
 /// Formats a `key: value` line, and quotes the value only if it needs quotes.
 pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
     let is_plain = value.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '/')
-        && value.chars().all(|character| character.is_ascii_alphanumeric() || "/.-_:".contains(character))
+        && value
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "/.-_:".contains(character))
         && !value.ends_with(':')
         && YamlScalarType::of_unquoted(value) == YamlScalarType::Text;
     if is_plain {
@@ -219,22 +247,30 @@ fn escape(mark: char) -> String {
 }
 
 fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
-    // As in etcd, a block scalar at the end of a file gets no trailing newline if the file has none.
+    // As in etcd, a block scalar at the end of a file gets no trailing newline if the file has
+    // none.
     let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
     Parser::new_from_str_with_options(text, options)
 }
 
-/// Rejects a file whose meaning depends on whether the [`UNUSUAL_BREAKS`] end a line. For example, a comment that ends in one would swallow the next line here, although etcd reads that line and an editor may show it.
+/// Rejects a file whose meaning depends on whether the [`UNUSUAL_BREAKS`] end a line. For example,
+/// a comment that ends in one would swallow the next line here, although etcd reads that line and
+/// an editor may show it.
 fn check_line_breaks(text: &str) -> Result<(), String> {
-    let Some((at, mark)) = text.char_indices().find(|(_, character)| UNUSUAL_BREAKS.contains(character)) else {
+    let Some((at, mark)) =
+        text.char_indices().find(|(_, character)| UNUSUAL_BREAKS.contains(character))
+    else {
         return Ok(());
     };
 
-    // Parse the text as it is and with ordinary line breaks, and compare the events. Within a scalar, an ordinary break folds into a space while YAML 1.1 keeps a separator, so ignore that difference.
+    // Parse the text as it is and with ordinary line breaks, and compare the events. Within a
+    // scalar, an ordinary break folds into a space while YAML 1.1 keeps a separator, so ignore that
+    // difference.
     let events = |text| {
         parser(text).map(|next| {
             let (event, _) = next.ok()?;
-            let words = event.scalar().map(|(scalar, _)| scalar.replace(['\u{2028}', '\u{2029}'], " "));
+            let words =
+                event.scalar().map(|(scalar, _)| scalar.replace(['\u{2028}', '\u{2029}'], " "));
             Some((mem::discriminant(&event), event.alias_id(), words))
         })
     };
@@ -252,7 +288,8 @@ fn check_line_breaks(text: &str) -> Result<(), String> {
     ))
 }
 
-/// Returns the parser's error message, or a clearer one if the cause is a tab, which is hard to see.
+/// Returns the parser's error message, or a clearer one if the cause is a tab, which is hard to
+/// see.
 fn explain(error: &ScanError) -> String {
     match error.kind() {
         ErrorKind::TabInBlockIndentation
@@ -280,7 +317,8 @@ impl YamlReader<'_> {
     fn node(&mut self, depth: usize) -> Result<Option<YamlNode>, String> {
         let event = loop {
             let Some(next) = self.events.next() else { return Ok(None) };
-            self.line = next.as_ref().map_or_else(|error| *error.marker(), |(_, span)| span.start).line();
+            self.line =
+                next.as_ref().map_or_else(|error| *error.marker(), |(_, span)| span.start).line();
             match next.map_err(|error| explain(&error))?.0 {
                 Event::SequenceEnd { .. } | Event::MappingEnd { .. } => return Ok(None),
                 event if event.is_node() => break event,
@@ -292,7 +330,8 @@ impl YamlReader<'_> {
             return copy_node(original, depth, &mut self.bytes).map(Some);
         }
 
-        // Reject custom tags rather than ignore them. A tag can change a value, as `!!binary` does, or be a mistyped part of a key that matters.
+        // Reject custom tags rather than ignore them. A tag can change a value, as `!!binary` does,
+        // or be a mistyped part of a key that matters.
         if let Some(tag) = event.tag().filter(|tag| tag.is_custom()) {
             return Err(format!("the tag {} is not supported; remove it", quote(tag.original())));
         }
@@ -305,12 +344,18 @@ impl YamlReader<'_> {
                 if style.is_plain() {
                     check_marks(&written)?;
                 }
-                let kind = if is_text { YamlScalarType::Text } else { YamlScalarType::of_unquoted(&written) };
+                let kind = if is_text {
+                    YamlScalarType::Text
+                } else {
+                    YamlScalarType::of_unquoted(&written)
+                };
                 YamlNode::Scalar(YamlScalar { kind, written, line: self.line })
             }
             Event::MappingStart { .. } => {
                 let mut nodes = self.children(depth)?.into_iter();
-                YamlNode::Mapping(resolve_merge_keys(std::iter::from_fn(|| nodes.next().zip(nodes.next()))))
+                YamlNode::Mapping(resolve_merge_keys(std::iter::from_fn(|| {
+                    nodes.next().zip(nodes.next())
+                })))
             }
             _ => YamlNode::List(self.children(depth)?),
         };
@@ -330,7 +375,8 @@ impl YamlReader<'_> {
     }
 }
 
-/// Adds a node's memory to `bytes`, the size of the tree. Fails if the tree becomes too large or too deep.
+/// Adds a node's memory to `bytes`, the size of the tree. Fails if the tree becomes too large or
+/// too deep.
 fn charge(text_bytes: usize, depth: usize, bytes: &mut usize) -> Result<(), String> {
     *bytes += NODE_BYTES + text_bytes;
     if depth > MAX_DEPTH {
@@ -360,10 +406,12 @@ fn copy_node(node: &YamlNode, depth: usize, bytes: &mut usize) -> Result<YamlNod
     Ok(node.clone())
 }
 
-/// Rejects typographic characters in an unquoted scalar, unless it names a directory that holds data.
+/// Rejects typographic characters in an unquoted scalar, unless it names a directory that holds
+/// data.
 fn check_marks(text: &str) -> Result<(), String> {
     // Values are trimmed later, so a trailing Unicode space is harmless.
-    match text.trim_end().split_ascii_whitespace().map(typography::check_word).find(Result::is_err) {
+    match text.trim_end().split_ascii_whitespace().map(typography::check_word).find(Result::is_err)
+    {
         Some(error) if !is_in_use(text) && !is_in_use(&format!("{text}.etcd")) => error,
         _ => Ok(()),
     }
@@ -377,7 +425,9 @@ fn resolve_merge_keys(entries: impl Iterator<Item = (YamlNode, YamlNode)>) -> Ya
     for (key, value) in entries {
         match (key.name(), value) {
             (Some("<<"), other @ YamlNode::Mapping(_)) => others.push(other),
-            (Some("<<"), YamlNode::List(list)) if list.iter().all(is_mapping) => others.extend(list),
+            (Some("<<"), YamlNode::List(list)) if list.iter().all(is_mapping) => {
+                others.extend(list)
+            }
             (_, value) => own.push((key, value)),
         }
     }
@@ -386,7 +436,9 @@ fn resolve_merge_keys(entries: impl Iterator<Item = (YamlNode, YamlNode)>) -> Ya
         let name = |(key, _): &(YamlNode, YamlNode)| key.list_text().ok();
         let mut names: BTreeSet<_> = own.iter().map(name).collect();
         for other in others {
-            let YamlNode::Mapping(inherited) = other else { unreachable!("only mappings are merged") };
+            let YamlNode::Mapping(inherited) = other else {
+                unreachable!("only mappings are merged")
+            };
             own.extend(inherited.into_iter().filter(|entry| names.insert(name(entry))));
         }
     }

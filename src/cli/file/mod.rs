@@ -1,4 +1,6 @@
-//! Writes the large output files of commands, such as backups and exports. A file is replaced atomically, so a failure leaves the old one intact, and is synced in steps, so that other writers can still use the disk.
+//! Writes the large output files of commands, such as backups and exports. A file is replaced
+//! atomically, so a failure leaves the old one intact, and is synced in steps, so that other
+//! writers can still use the disk.
 
 mod old_file;
 
@@ -23,14 +25,18 @@ pub(super) use old_file::{MissingKeys, OldFileDecision};
 const FLUSH_BYTES: usize = 8 << 20;
 /// The prefix and the suffix of the temporary name of a file that is being written.
 const TEMP_NAME_AFFIXES: (&str, &str) = ("mokv-", ".part");
-/// Separates a kept file's original name from its number, as in `FILE.kept-1`. A cleanup job that deletes `*.mokv` therefore skips the file.
+/// Separates a kept file's original name from its number, as in `FILE.kept-1`. A cleanup job that
+/// deletes `*.mokv` therefore skips the file.
 const KEPT_INFIX: &str = ".kept-";
-/// The suffix of the last old file that was set aside because a data loss was suspected, but not proven.
+/// The suffix of the last old file that was set aside because a data loss was suspected, but not
+/// proven.
 const PREVIOUS_SUFFIX: &str = ".previous";
-/// The length to which a file name is shortened before [`KEPT_INFIX`] or [`PREVIOUS_SUFFIX`] is appended. File systems allow 255 bytes in total.
+/// The length to which a file name is shortened before [`KEPT_INFIX`] or [`PREVIOUS_SUFFIX`] is
+/// appended. File systems allow 255 bytes in total.
 const MAX_KEPT_NAME_BYTES: usize = 235;
 
-/// A file that is synced every few megabytes while it is written. Syncing a gigabyte at once would stall all other writes to the disk for seconds.
+/// A file that is synced every few megabytes while it is written. Syncing a gigabyte at once would
+/// stall all other writes to the disk for seconds.
 pub(super) struct PacedFile<F> {
     pub(super) file: F,
     unflushed_bytes: usize,
@@ -56,11 +62,14 @@ impl<F: Borrow<File>> Write for PacedFile<F> {
     }
 }
 
-/// Follows symlinks from `path`, and returns the regular file that it names or would create. Returns `None` for anything that must not be replaced by a rename: a device, a pipe, or an open descriptor such as `/dev/stdout`.
+/// Follows symlinks from `path`, and returns the regular file that it names or would create.
+/// Returns `None` for anything that must not be replaced by a rename: a device, a pipe, or an open
+/// descriptor such as `/dev/stdout`.
 pub(super) fn regular_target(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
     loop {
-        // `metadata` fails on a symlink cycle, and on another user's link in a shared directory, so this loop follows neither.
+        // `metadata` fails on a symlink cycle, and on another user's link in a shared directory, so
+        // this loop follows neither.
         match path.metadata() {
             Ok(metadata) if !metadata.is_file() => return Ok(None),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -71,7 +80,8 @@ pub(super) fn regular_target(path: &Path) -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// Replaces `path` atomically and durably: `write` fills a temporary file that only its owner can read, which is then renamed to `path`.
+/// Replaces `path` atomically and durably: `write` fills a temporary file that only its owner can
+/// read, which is then renamed to `path`.
 pub(super) fn replace<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
@@ -81,7 +91,8 @@ pub(super) fn replace<T>(
 
 /// Like [`replace`], but may first rename the old file, with a warning, instead of overwriting it.
 ///
-/// `decide` makes that decision. It gets the paths of the old file and of the complete new one, and the result of `write`.
+/// `decide` makes that decision. It gets the paths of the old file and of the complete new one, and
+/// the result of `write`.
 pub(super) fn replace_or_keep<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
@@ -89,25 +100,31 @@ pub(super) fn replace_or_keep<T>(
 ) -> Result<T, CliError> {
     let dir = directory_of(path);
     let failed = |error: io::Error| with_path(path, error);
-    let part =
-        tempfile::Builder::new().prefix(TEMP_NAME_AFFIXES.0).suffix(TEMP_NAME_AFFIXES.1).tempfile_in(dir).map_err(failed)?;
+    let part = tempfile::Builder::new()
+        .prefix(TEMP_NAME_AFFIXES.0)
+        .suffix(TEMP_NAME_AFFIXES.1)
+        .tempfile_in(dir)
+        .map_err(failed)?;
     let result = write(&part)?;
     part.as_file().sync_all().map_err(failed)?;
 
     set_aside(path, || decide(path, part.path(), &result)).map_err(failed)?;
     part.persist(path).map_err(|error| failed(error.error))?;
-    // Skip the directory sync if the directory cannot be opened: it may be writable but not readable.
+    // Skip the directory sync if the directory cannot be opened: it may be writable but not
+    // readable.
     File::open(dir).map_or(Ok(()), |dir| dir.sync_all()).map_err(failed)?;
     Ok(result)
 }
 
-/// Returns the inode and modification time of a regular file, which change when it is replaced. Returns `None` for a symlink, because replacing a link does not destroy its target.
+/// Returns the inode and modification time of a regular file, which change when it is replaced.
+/// Returns `None` for a symlink, because replacing a link does not destroy its target.
 pub(super) fn version_of(path: &Path) -> Option<(u64, Option<SystemTime>)> {
     let metadata = path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
     Some((metadata.ino(), metadata.modified().ok()))
 }
 
-/// Renames the file at `path` and prints a warning, unless the file is missing or `decide` allows overwriting it.
+/// Renames the file at `path` and prints a warning, unless the file is missing or `decide` allows
+/// overwriting it.
 fn set_aside(path: &Path, decide: impl Fn() -> OldFileDecision) -> io::Result<()> {
     while let Some(checked_version) = version_of(path) {
         let (reason, is_permanent) = match decide() {
@@ -116,14 +133,19 @@ fn set_aside(path: &Path, decide: impl Fn() -> OldFileDecision) -> io::Result<()
             OldFileDecision::Keep(reason) => (reason, true),
         };
 
-        // A concurrent command may have set the checked file aside and written a new one. Decide again, or the new file would be renamed over the one that was just saved.
+        // A concurrent command may have set the checked file aside and written a new one. Decide
+        // again, or the new file would be renamed over the one that was just saved.
         if version_of(path) != Some(checked_version) {
             continue;
         }
 
         let renamed = if is_permanent { rename_to_kept(path) } else { rename_to_previous(path) };
         if let Some(renamed) = renamed? {
-            warning!("renamed the old {} to {}: {reason}", display_name(path), display_name(renamed));
+            warning!(
+                "renamed the old {} to {}: {reason}",
+                display_name(path),
+                display_name(renamed)
+            );
         }
         break;
     }
@@ -135,7 +157,8 @@ pub(super) fn previous_of(path: &Path) -> PathBuf {
     with_suffix(path, PREVIOUS_SUFFIX)
 }
 
-/// Appends `suffix` to the name of a file, and first shortens the name if the result would be too long.
+/// Appends `suffix` to the name of a file, and first shortens the name if the result would be too
+/// long.
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let name = OsStr::from_bytes(&name[..name.len().min(MAX_KEPT_NAME_BYTES)]);
@@ -151,14 +174,17 @@ fn rename_to_previous(path: &Path) -> io::Result<Option<PathBuf>> {
     match fs::rename(path, &previous) {
         Ok(()) => Ok(Some(previous)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        // The name may be taken by a directory or by another user's file. Use another name rather than fail a scheduled backup.
+        // The name may be taken by a directory or by another user's file. Use another name rather
+        // than fail a scheduled backup.
         Err(_) => rename_to_kept(path),
     }
 }
 
-/// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just renamed it.
+/// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just
+/// renamed it.
 fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
-    // Reserve the name by creating an empty file. Hard links and `RENAME_NOREPLACE` are not available on all file systems.
+    // Reserve the name by creating an empty file. Hard links and `RENAME_NOREPLACE` are not
+    // available on all file systems.
     let mut number = 1u64;
     let kept = loop {
         let kept = with_suffix(path, &format!("{KEPT_INFIX}{number}"));
@@ -170,7 +196,8 @@ fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
     };
 
     let Err(error) = fs::rename(path, &kept) else { return Ok(Some(kept)) };
-    // Over NFS, a rename can report an error although it took effect. The reserved file is then no longer empty.
+    // Over NFS, a rename can report an error although it took effect. The reserved file is then no
+    // longer empty.
     if kept.metadata()?.len() > 0 {
         return Ok(Some(kept));
     }
@@ -178,11 +205,15 @@ fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
     if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
 
-/// Returns whether `name` is one that [`replace_or_keep`] creates: a temporary file, or an old file that was set aside.
+/// Returns whether `name` is one that [`replace_or_keep`] creates: a temporary file, or an old file
+/// that was set aside.
 pub(super) fn is_part_or_kept(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
-    let is_kept = name.trim_end_matches(|character: char| character.is_ascii_digit()).ends_with(KEPT_INFIX);
-    is_kept || name.ends_with(PREVIOUS_SUFFIX) || name.starts_with(TEMP_NAME_AFFIXES.0) && name.ends_with(TEMP_NAME_AFFIXES.1)
+    let is_kept =
+        name.trim_end_matches(|character: char| character.is_ascii_digit()).ends_with(KEPT_INFIX);
+    is_kept
+        || name.ends_with(PREVIOUS_SUFFIX)
+        || name.starts_with(TEMP_NAME_AFFIXES.0) && name.ends_with(TEMP_NAME_AFFIXES.1)
 }
 
 pub(super) fn directory_of(path: &Path) -> &Path {
@@ -194,7 +225,8 @@ pub(super) fn in_temporary_directory(error: io::Error) -> io::Error {
     io::Error::other(format!("cannot write in {} (TMPDIR): {error}", display_name(dir)))
 }
 
-/// Returns `path` as an absolute path if possible, so that a suggested command works in any directory.
+/// Returns `path` as an absolute path if possible, so that a suggested command works in any
+/// directory.
 pub(super) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
@@ -209,7 +241,8 @@ mod tests {
     use super::*;
 
     fn write(path: &Path, text: &str, decide: impl Fn(&Path) -> OldFileDecision) {
-        let fill = |part: &NamedTempFile| fs::write(part, text).map_err(|error| with_path(path, error));
+        let fill =
+            |part: &NamedTempFile| fs::write(part, text).map_err(|error| with_path(path, error));
         replace_or_keep(path, fill, |old, _, ()| decide(old)).unwrap();
     }
 

@@ -1,8 +1,12 @@
 //! Decides what happens to the file that a new backup or export replaces.
 //!
-//! A scheduled job may run against a cluster that has lost data, and would then overwrite the last good file. It must not stop on a suspicion either. So it always writes the new file, and looks for two signs of a loss: the new file lacks over half of the keys, and its history does not continue that of the old file.
+//! A scheduled job may run against a cluster that has lost data, and would then overwrite the last
+//! good file. It must not stop on a suspicion either. So it always writes the new file, and looks
+//! for two signs of a loss: the new file lacks over half of the keys, and its history does not
+//! continue that of the old file.
 //!
-//! Healthy clusters often show one sign, so one sign only replaces the single `FILE.previous`. Only both signs keep the old file for good, which takes more space with each run.
+//! Healthy clusters often show one sign, so one sign only replaces the single `FILE.previous`. Only
+//! both signs keep the old file for good, which takes more space with each run.
 //!
 //! | the old file | data loss | for an export | for a backup |
 //! |---|---|---|---|
@@ -10,12 +14,15 @@
 //! | replaces `FILE.previous` | suspected | most keys are gone, as from a queue | it has another history, as after a restore |
 //! | becomes `FILE.kept-N` | proven | also, the cluster was rolled back, or the prefix excludes those keys | also, the new one has under half as many keys |
 //!
-//! Keys with a lease disappear when their owners do, so they count towards a suspicion, but not towards a proof.
+//! Keys with a lease disappear when their owners do, so they count towards a suspicion, but not
+//! towards a proof.
 
-/// What happens to the old file that a new backup or export replaces. Each text is the reason to show to the user.
+/// What happens to the old file that a new backup or export replaces. Each text is the reason to
+/// show to the user.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli) enum OldFileDecision {
-    /// Rename the old file to `FILE.kept-N`, which no command removes. Also used if the old file is of another kind.
+    /// Rename the old file to `FILE.kept-N`, which no command removes. Also used if the old file is
+    /// of another kind.
     Keep(String),
     /// Rename the old file to `FILE.previous`, which replaces any earlier file of that name.
     Previous(String),
@@ -30,7 +37,9 @@ pub(in crate::cli) struct MissingKeys {
 }
 
 impl OldFileDecision {
-    /// Overwrites if no data loss is suspected, keeps the old file for good if `prove` confirms the loss, and otherwise keeps it as `FILE.previous`. `prove` may read whole files or call the cluster, so it runs only if `suspicion` is set.
+    /// Overwrites if no data loss is suspected, keeps the old file for good if `prove` confirms the
+    /// loss, and otherwise keeps it as `FILE.previous`. `prove` may read whole files or call the
+    /// cluster, so it runs only if `suspicion` is set.
     pub(in crate::cli) fn decide(
         suspicion: Option<String>,
         prove: impl FnOnce() -> Option<String>,

@@ -1,6 +1,8 @@
 //! Processes the command line before and after clap.
 //!
-//! It allows client flags before the command, and empty environment variables. It rejects a mistyped flag that clap would take for a key or a value, and keeps passwords out of clap's error messages.
+//! It allows client flags before the command, and empty environment variables. It rejects a
+//! mistyped flag that clap would take for a key or a value, and keeps passwords out of clap's error
+//! messages.
 
 use std::ffi::OsString;
 
@@ -11,7 +13,8 @@ use super::environment::VERBATIM_ENV;
 use super::typography;
 use crate::cli::quoting::display_name;
 
-/// The flags whose value may contain a password. Such a value may have any character, and must never appear in a message.
+/// The flags whose value may contain a password. Such a value may have any character, and must
+/// never appear in a message.
 const SECRET_FLAGS: [&str; 4] = ["--password", "--new-user-password", "--user", "--from-user"];
 /// The placeholder for an argument in an error message, if the argument may contain a password.
 const HIDDEN: &str = "(hidden, as it may have a password)";
@@ -23,7 +26,8 @@ pub(crate) struct CommandLineSyntax {
     pub(crate) client: Command,
 }
 
-/// Rejects a flag that was typed with a typographic dash. Otherwise `set k —ignore-value` would store the flag as the value.
+/// Rejects a flag that was typed with a typographic dash. Otherwise `set k —ignore-value` would
+/// store the flag as the value.
 pub(crate) fn check_dashes(syntax: &CommandLineSyntax, words: &[OsString]) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
     for pair in flags.array_windows() {
@@ -32,7 +36,8 @@ pub(crate) fn check_dashes(syntax: &CommandLineSyntax, words: &[OsString]) -> Re
         let flag = word.split('=').next().unwrap_or_default();
         if let Some(dash) = typography::leading_dash(flag)
             && !SECRET_FLAGS.contains(&&*previous)
-            && let name = flag.trim_start_matches(typography::is_dash).replace(typography::is_dash, "-")
+            && let name =
+                flag.trim_start_matches(typography::is_dash).replace(typography::is_dash, "-")
             && is_flag_of_command(syntax, &name, words)
         {
             return Err(format!(
@@ -44,13 +49,19 @@ pub(crate) fn check_dashes(syntax: &CommandLineSyntax, words: &[OsString]) -> Re
     Ok(())
 }
 
-/// Rejects a password flag that another flag follows, as in `--password $UNSET --endpoints=...`. A password may begin with dashes, so clap would take the second flag as the password, and the command would run without that flag.
-pub(crate) fn check_passwords(syntax: &CommandLineSyntax, words: &[OsString]) -> Result<(), String> {
+/// Rejects a password flag that another flag follows, as in `--password $UNSET --endpoints=...`. A
+/// password may begin with dashes, so clap would take the second flag as the password, and the
+/// command would run without that flag.
+pub(crate) fn check_passwords(
+    syntax: &CommandLineSyntax,
+    words: &[OsString],
+) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
     for pair in flags.array_windows() {
         let [flag, value] = pair.each_ref().map(|word| word.to_string_lossy());
         if SECRET_FLAGS.contains(&&*flag)
-            && let Some(name) = value.strip_prefix("--").and_then(|long_flag| long_flag.split('=').next())
+            && let Some(name) =
+                value.strip_prefix("--").and_then(|long_flag| long_flag.split('=').next())
             && is_flag_of_command(syntax, name, words)
         {
             return Err(format!(
@@ -61,13 +72,15 @@ pub(crate) fn check_passwords(syntax: &CommandLineSyntax, words: &[OsString]) ->
     Ok(())
 }
 
-/// Returns whether the last argument comes after the `--` that ends the flags. clap does not report this.
+/// Returns whether the last argument comes after the `--` that ends the flags. clap does not report
+/// this.
 pub(crate) fn ends_with_literal(words: &[OsString]) -> bool {
     let takes_any_value = |word: &OsString| SECRET_FLAGS.iter().any(|flag| word == flag);
     words.array_windows().any(|[previous, word, _]| word == "--" && !takes_any_value(previous))
 }
 
-/// Escapes and truncates the arguments that a clap error quotes, and hides those that may contain a password.
+/// Escapes and truncates the arguments that a clap error quotes, and hides those that may contain a
+/// password.
 pub(crate) fn redact_arguments(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let is_unexpected =
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
@@ -90,16 +103,19 @@ fn resembles_login(word: &str) -> bool {
     word.contains('@') && word.contains(':')
 }
 
-/// Returns whether an unexpected argument is in a position where people put a password: `user add NAME PASSWORD`, `--user NAME PASSWORD`, or `--password TWO WORDS`.
+/// Returns whether an unexpected argument is in a position where people put a password:
+/// `user add NAME PASSWORD`, `--user NAME PASSWORD`, or `--password TWO WORDS`.
 fn may_be_password(unexpected: &str, words: &[OsString]) -> bool {
     let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy()));
     let is_secret_flag =
         |word: &str| SECRET_FLAGS.contains(&word.split('=').next().unwrap_or(word));
-    let follows_secret = |at: usize| words[..at].iter().rev().take(2).any(|earlier| is_secret_flag(earlier));
+    let follows_secret =
+        |at: usize| words[..at].iter().rev().take(2).any(|earlier| is_secret_flag(earlier));
     let is_of_user = |at: usize| at > 2 && words[1] == "user";
 
     !unexpected.starts_with('-')
-        && (0..words.len()).any(|at| words[at] == unexpected && (is_of_user(at) || follows_secret(at)))
+        && (0..words.len())
+            .any(|at| words[at] == unexpected && (is_of_user(at) || follows_secret(at)))
 }
 
 /// Returns whether the command that `words` run has a flag with this name.
@@ -110,7 +126,8 @@ fn is_flag_of_command(syntax: &CommandLineSyntax, name: &str, words: &[OsString]
     let command = (words.iter().skip(1).take_while(|word| *word != "--"))
         .fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
     command.get_arguments().any(|flag| {
-        // Ignore case, because an editor that replaced the dashes may also have capitalized the name.
+        // Ignore case, because an editor that replaced the dashes may also have capitalized the
+        // name.
         let mut longs = flag.get_all_aliases().into_iter().flatten().chain(flag.get_long());
         longs.any(|long| long.eq_ignore_ascii_case(name))
             || flag.get_short().is_some_and(|short| name.chars().eq([short]))
@@ -119,8 +136,12 @@ fn is_flag_of_command(syntax: &CommandLineSyntax, name: &str, words: &[OsString]
 
 /// Moves client flags after the command: `mokv -o json get k` becomes `mokv get -o json k`.
 ///
-/// clap's global flags would allow this too, but then commands that are not clients would also accept, and ignore, those flags.
-pub(crate) fn move_client_flags(syntax: &CommandLineSyntax, mut words: Vec<OsString>) -> Vec<OsString> {
+/// clap's global flags would allow this too, but then commands that are not clients would also
+/// accept, and ignore, those flags.
+pub(crate) fn move_client_flags(
+    syntax: &CommandLineSyntax,
+    mut words: Vec<OsString>,
+) -> Vec<OsString> {
     let mut command = &syntax.program;
     let mut first_flag = 1;
     let mut at = 1;
@@ -139,7 +160,8 @@ pub(crate) fn move_client_flags(syntax: &CommandLineSyntax, mut words: Vec<OsStr
     words
 }
 
-/// If `word` is a flag of `command`, returns how many arguments it takes up: two if its value is the next argument, otherwise one.
+/// If `word` is a flag of `command`, returns how many arguments it takes up: two if its value is
+/// the next argument, otherwise one.
 fn flag_words(command: &Command, word: &str) -> Option<usize> {
     command.get_arguments().find_map(|flag| {
         let value = match word.strip_prefix("--") {
@@ -155,7 +177,8 @@ fn flag_words(command: &Command, word: &str) -> Option<usize> {
 /// Makes clap treat an empty variable as one that is not set.
 pub(crate) fn without_empty_variables(command: Command) -> Command {
     command.mut_subcommands(without_empty_variables).mut_args(|flag| {
-        let is_empty = flag.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+        let is_empty =
+            flag.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
         if is_empty { flag.env(None) } else { flag }
     })
 }

@@ -1,4 +1,5 @@
-//! The `MOKV_*` environment variables of clients. Detects unknown variables, so that a typo is not silently ignored, and turns options into variables for a child process.
+//! The `MOKV_*` environment variables of clients. Detects unknown variables, so that a typo is not
+//! silently ignored, and turns options into variables for a child process.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -18,7 +19,8 @@ pub(crate) const PASSWORD_FILE_ENV: &str = "MOKV_PASSWORD_FILE";
 pub(crate) const LOCK_KEY_ENV: &str = "MOKV_LOCK_KEY";
 /// Passes the lock's fencing revision to the command of `mokv lock` or `mokv elect`.
 pub(crate) const LOCK_REVISION_ENV: &str = "MOKV_LOCK_REVISION";
-/// Marks the processes of a command that runs under a lock, so that the guard process can find and kill them.
+/// Marks the processes of a command that runs under a lock, so that the guard process can find and
+/// kill them.
 pub(crate) const LOCK_JOB_ENV: &str = "MOKV_LOCK_JOB";
 /// The variables that describe an event to the command that `mokv watch` runs.
 pub(crate) const WATCH_ENVS: [&str; 5] = [
@@ -30,7 +32,8 @@ pub(crate) const WATCH_ENVS: [&str; 5] = [
 ];
 /// The variable in which `mokv dev` passes its process id to its servers.
 pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
-/// Turns off the check that rejects a flag name after a typographic dash, for when such an argument is intended.
+/// Turns off the check that rejects a flag name after a typographic dash, for when such an argument
+/// is intended.
 pub(crate) const VERBATIM_ENV: &str = "MOKV_VERBATIM";
 
 /// The known variables that are not settings of a server.
@@ -58,7 +61,8 @@ pub(crate) enum EnvValue<'a> {
 
 /// Returns the variables to add to this process's environment so that a child gets `options`.
 ///
-/// Returns `None` if the environment already sets one of them differently, because the user then meant that value for the child.
+/// Returns `None` if the environment already sets one of them differently, because the user then
+/// meant that value for the child.
 pub(crate) fn variables_for_child(
     options: &[(&'static str, Option<EnvValue<'_>>)],
 ) -> Option<Vec<(&'static str, OsString)>> {
@@ -70,7 +74,8 @@ pub(crate) fn variables_for_child(
             (None, Some(EnvValue::File(path))) => {
                 // Pass an absolute path, because the child may change its working directory.
                 let path = values::expand_home(path.to_path_buf()).ok()?;
-                // Pass only regular files. This process has drained a pipe, so the child would block on it.
+                // Pass only regular files. This process has drained a pipe, so the child would
+                // block on it.
                 if path.is_file() {
                     added.push((*name, std::path::absolute(path).ok()?.into()));
                 }
@@ -98,7 +103,8 @@ pub(crate) fn unknown_variables(settings: impl Iterator<Item = String>) -> Vec<U
     unknown_among(settings, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
 }
 
-/// Returns a warning for each unknown variable that resembles a known one. Other unknown variables may belong to the user's own scripts.
+/// Returns a warning for each unknown variable that resembles a known one. Other unknown variables
+/// may belong to the user's own scripts.
 pub(crate) fn misspelled(settings: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
     unknown_variables(settings).into_iter().filter_map(|UnknownVariable { name, similar }| {
         Some(format!("unknown variable {name} is ignored; did you mean {}?", similar?))
@@ -122,7 +128,9 @@ fn unknown_among(
         .collect()
 }
 
-/// Returns whether the variable is a Kubernetes service link. For a service `mokv-rpc`, Kubernetes sets `MOKV_RPC_PORT=tcp://10.0.0.1:8400`, `MOKV_RPC_SERVICE_HOST`, `MOKV_RPC_PORT_8400_TCP_ADDR` and others in all pods of the namespace.
+/// Returns whether the variable is a Kubernetes service link. For a service `mokv-rpc`, Kubernetes
+/// sets `MOKV_RPC_PORT=tcp://10.0.0.1:8400`, `MOKV_RPC_SERVICE_HOST`, `MOKV_RPC_PORT_8400_TCP_ADDR`
+/// and others in all pods of the namespace.
 pub(crate) fn is_service_link(name: &str, value: &str) -> bool {
     ["tcp://", "udp://"].iter().any(|scheme| value.starts_with(scheme))
         || ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT_"].iter().any(|part| name.contains(part))

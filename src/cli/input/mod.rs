@@ -1,11 +1,11 @@
 //! Parses and checks user input: arguments, environment variables, and the values in them.
 
 pub(super) mod arguments;
-pub(super) mod environment;
-pub(super) mod typography;
-pub(super) mod point_in_time;
-pub(super) mod password;
 mod confirmation;
+pub(super) mod environment;
+pub(super) mod password;
+pub(super) mod point_in_time;
+pub(super) mod typography;
 pub(super) mod values;
 pub(super) mod words;
 

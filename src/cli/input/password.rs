@@ -30,7 +30,8 @@ impl fmt::Debug for SecretText {
     }
 }
 
-/// Returns the password in `text`, which must be one line. Trailing line endings are removed, but spaces are kept.
+/// Returns the password in `text`, which must be one line. Trailing line endings are removed, but
+/// spaces are kept.
 pub(crate) fn parse_password(text: &[u8]) -> Result<String, &'static str> {
     let text = str::from_utf8(text).map_err(|_| "the password is not UTF-8")?;
     match text.trim_end_matches(['\r', '\n']) {
@@ -60,19 +61,24 @@ pub(crate) fn from_stdin() -> Result<SecretText, String> {
     let mut input = BufReader::new(crate::text::decoded(io::stdin()).take(MAX_LINE_BYTES as u64));
     let mut line = Vec::new();
     let read = input.read_until(b'\n', &mut line).map_err(|error| error.to_string());
-    read.and_then(|_| check_new(parse_password(&line)?)).map_err(|problem| format!("stdin: {problem}"))
+    read.and_then(|_| check_new(parse_password(&line)?))
+        .map_err(|problem| format!("stdin: {problem}"))
 }
 
-/// Prompts for a password on the controlling terminal, because stdin may carry data. Returns `None` if there is no terminal.
+/// Prompts for a password on the controlling terminal, because stdin may carry data. Returns `None`
+/// if there is no terminal.
 pub(crate) fn prompt_terminal(prompt: &str) -> Result<Option<String>, String> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
         return Ok(None);
     };
-    // In `mokv export | mokv import`, both commands prompt, so serialize them with a file lock. Lock stderr's terminal device: /dev/tty is one file for all terminals.
-    let prompt_lock = io::stderr().is_terminal().then(|| File::open("/proc/self/fd/2").ok()).flatten();
+    // In `mokv export | mokv import`, both commands prompt, so serialize them with a file lock.
+    // Lock stderr's terminal device: /dev/tty is one file for all terminals.
+    let prompt_lock =
+        io::stderr().is_terminal().then(|| File::open("/proc/self/fd/2").ok()).flatten();
     let _lock_result = prompt_lock.as_ref().map(File::lock);
 
-    let line = read_without_echo(&terminal, prompt).map_err(|error| format!("/dev/tty: {error}"))?;
+    let line =
+        read_without_echo(&terminal, prompt).map_err(|error| format!("/dev/tty: {error}"))?;
     if !line.ends_with(b"\n") {
         return Err("no password was entered".to_owned());
     }
@@ -83,7 +89,8 @@ pub(crate) fn prompt_terminal(prompt: &str) -> Result<Option<String>, String> {
 fn read_without_echo(mut terminal: &File, prompt: &str) -> io::Result<Vec<u8>> {
     let before = tcgetattr(terminal)?;
     let mut no_echo = before.clone();
-    // Make Ctrl-C end the line instead of sending SIGINT, which would kill the process and leave the echo off.
+    // Make Ctrl-C end the line instead of sending SIGINT, which would kill the process and leave
+    // the echo off.
     no_echo.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL | LocalModes::ISIG);
     no_echo.local_modes.insert(LocalModes::ICANON);
     no_echo.special_codes[SpecialCodeIndex::VEOL] = before.special_codes[SpecialCodeIndex::VINTR];

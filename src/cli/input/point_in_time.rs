@@ -1,4 +1,5 @@
-//! Parses a restore point, which is a revision or a time such as `20m ago`, and formats times so that they can be parsed again.
+//! Parses a restore point, which is a revision or a time such as `20m ago`, and formats times so
+//! that they can be parsed again.
 
 use std::sync::LazyLock;
 use std::{env, fs};
@@ -21,7 +22,8 @@ type LocalZone = Result<TimeZone, String>;
 static LOCAL_ZONE: LazyLock<LocalZone> = LazyLock::new(load_local_zone);
 
 fn load_local_zone() -> LocalZone {
-    // Prefer the system's time zone database, which may be newer than the one bundled in this program.
+    // Prefer the system's time zone database, which may be newer than the one bundled in this
+    // program.
     if let Ok(zone) = tz::db().try_system().or_else(|_| TimeZoneDatabase::bundled().try_system()) {
         return Ok(zone);
     }
@@ -36,7 +38,8 @@ fn load_local_zone() -> LocalZone {
     }
 }
 
-/// Parses a restore point: a revision or a time. A time without a zone is local time, and is an error if the local zone cannot be loaded.
+/// Parses a restore point: a revision or a time. A time without a zone is local time, and is an
+/// error if the local zone cannot be loaded.
 pub(crate) fn parse(text: &str) -> Result<RestorePoint, String> {
     parse_at(text, Timestamp::now(), &LOCAL_ZONE)
 }
@@ -112,12 +115,14 @@ fn parse_at(typed: &str, now: Timestamp, local: &LocalZone) -> Result<RestorePoi
     Ok(RestorePoint::Time(unix_ms))
 }
 
-/// Returns the UTC offset of a local time, or `None` if a daylight saving change skipped or repeated that time.
+/// Returns the UTC offset of a local time, or `None` if a daylight saving change skipped or
+/// repeated that time.
 fn unambiguous_offset(zone: &TimeZone, time: DateTime) -> Option<Offset> {
     let offset_at = |time| zone.to_ambiguous_timestamp(time).offset();
     let previous = time.checked_sub(SignedDuration::from_secs(1)).ok()?;
     match (offset_at(previous), offset_at(time)) {
-        // Accept the first instant of a skipped hour. Some zones change at midnight, and a date without a time means midnight.
+        // Accept the first instant of a skipped hour. Some zones change at midnight, and a date
+        // without a time means midnight.
         (_, AmbiguousOffset::Unambiguous { offset })
         | (AmbiguousOffset::Unambiguous { offset }, AmbiguousOffset::Gap { .. }) => Some(offset),
         _ => None,
@@ -201,7 +206,8 @@ impl CivilTime {
     }
 }
 
-/// Converts the digits after a decimal point to milliseconds. This is done here because RFC 3339 allows more digits than jiff parses.
+/// Converts the digits after a decimal point to milliseconds. This is done here because RFC 3339
+/// allows more digits than jiff parses.
 fn fraction_ms(digits: &str) -> Option<i64> {
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;

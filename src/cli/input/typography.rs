@@ -1,26 +1,34 @@
-//! Rejects the typographic characters ("marks") that editors and chat programs substitute for ASCII quotes, dashes and spaces, where they would silently change what is written.
+//! Rejects the typographic characters ("marks") that editors and chat programs substitute for ASCII
+//! quotes, dashes and spaces, where they would silently change what is written.
 //!
 //! ```text
 //!   rejected   “k”   {“x”:1}   —prefix   −5   a<no-break space>b   k<zero-width space>
 //!   accepted   it’s   1990–1995   他说“好”   山田<ideographic space>太郎   emoji with joiners
 //! ```
 //!
-//! The check covers the words of YAML files and of `mokv txn` outside straight quotes, and an argument that has a long dash
-//! before the name of a flag. Passwords, values from stdin and arguments after `--` are never checked.
+//! The check covers the words of YAML files and of `mokv txn` outside straight quotes, and an
+//! argument that has a long dash before the name of a flag. Passwords, values from stdin and
+//! arguments after `--` are never checked.
 
 use crate::cli::quoting::quote;
 
-/// Rejects an unquoted word of a YAML file or a transaction if it has a curly quote, typographic dash or unusual space in place of ASCII syntax.
+/// Rejects an unquoted word of a YAML file or a transaction if it has a curly quote, typographic
+/// dash or unusual space in place of ASCII syntax.
 pub(crate) fn check_word(word: &str) -> Result<(), String> {
     let opens_quote = |&(at, character): &(usize, char)| {
         is_quote(character) && (at == 0 || word[..at].ends_with(['(', '[', '{', '=', ':', ',']))
     };
-    // An unusual space before a non-ASCII character is probably part of that language's text, so accept it.
+    // An unusual space before a non-ASCII character is probably part of that language's text, so
+    // accept it.
     let separates_words = |&(at, character): &(usize, char)| {
-        is_blank(character) && (at == 0 || word[at..].chars().nth(1).is_none_or(|next| next.is_ascii()))
+        is_blank(character)
+            && (at == 0 || word[at..].chars().nth(1).is_none_or(|next| next.is_ascii()))
     };
 
-    let mark = word.char_indices().find(|indexed| opens_quote(indexed) || separates_words(indexed)).map(|(_, culprit)| culprit);
+    let mark = word
+        .char_indices()
+        .find(|indexed| opens_quote(indexed) || separates_words(indexed))
+        .map(|(_, culprit)| culprit);
     let dash = leading_dash(word).filter(|_| word.trim_start_matches(is_dash).is_ascii());
     mark.or(dash).map_or(Ok(()), |mark| Err(error_message(word, mark)))
 }
@@ -49,7 +57,8 @@ pub(super) fn describe(word: &str, mark: char) -> String {
     )
 }
 
-/// Returns whether a character may have been meant as `-`. This includes the long vowel mark, which Japanese input methods produce for that key.
+/// Returns whether a character may have been meant as `-`. This includes the long vowel mark, which
+/// Japanese input methods produce for that key.
 pub(super) fn is_dash(character: char) -> bool {
     matches!(character, '-' | '\u{2010}'..='\u{2015}' | '−' | '﹘' | '﹣' | '－' | 'ー' | 'ｰ')
 }

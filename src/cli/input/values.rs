@@ -7,14 +7,15 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use mokv_client::Keys;
 
 use super::typography;
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 use crate::duration;
 use crate::server::data_dir::has_data;
 use crate::server::data_dir::was_member;
 
 /// Parses a number of bytes, or a size with a decimal (`MB`, `M`) or binary (`MiB`, `Mi`) unit.
 pub(crate) fn size(text: &str) -> Result<usize, String> {
-    // `parse_size` also accepts a fraction without a unit, and would round `1.5` to whole bytes. Require a unit.
+    // `parse_size` also accepts a fraction without a unit, and would round `1.5` to whole bytes.
+    // Require a unit.
     let with_unit =
         || parse_size::parse_size(text).ok().filter(|_| text.ends_with(char::is_alphabetic));
     let bytes = text.parse().ok().or_else(|| with_unit()?.try_into().ok());
@@ -52,7 +53,8 @@ pub(crate) fn lease_id(text: &str) -> Result<i64, String> {
 
 /// Parses a number of milliseconds, or a duration with units.
 pub(crate) fn milliseconds(text: &str) -> Result<u64, String> {
-    // Reject fractions of a millisecond: rounding could give 0, which some settings read as "never".
+    // Reject fractions of a millisecond: rounding could give 0, which some settings read as
+    // "never".
     let whole =
         || duration::parse(text).filter(|time| time.subsec_nanos().is_multiple_of(1_000_000));
     let ms = text.parse().ok().or_else(|| whole()?.as_millis().try_into().ok());
@@ -66,7 +68,8 @@ pub(crate) fn list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-/// Returns the single key `key`, or all keys with that prefix. An empty prefix selects all keys, so the caller must check that this is intended.
+/// Returns the single key `key`, or all keys with that prefix. An empty prefix selects all keys, so
+/// the caller must check that this is intended.
 pub(crate) fn keys(key: &str, is_prefix: bool) -> Keys {
     match is_prefix {
         true if key.is_empty() => Keys::all(),
@@ -75,12 +78,15 @@ pub(crate) fn keys(key: &str, is_prefix: bool) -> Keys {
     }
 }
 
-/// Returns whether `dir` has a server's data, or belonged to a removed member. Such a name must not be reinterpreted: started in a different, empty directory, the server could create a second cluster.
+/// Returns whether `dir` has a server's data, or belonged to a removed member. Such a name must not
+/// be reinterpreted: started in a different, empty directory, the server could create a second
+/// cluster.
 pub(crate) fn is_in_use(dir: &str) -> bool {
     expand_data_dir(dir.into()).is_ok_and(|dir| has_data(&dir) || was_member(&dir))
 }
 
-/// Returns the clap parser for a data directory. It expands `~`, because shells do not in `--flag=~/path`.
+/// Returns the clap parser for a data directory. It expands `~`, because shells do not in
+/// `--flag=~/path`.
 pub(crate) fn data_dir() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(expand_data_dir)
 }
@@ -90,7 +96,8 @@ pub(crate) fn dev_dir() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| {
         let mut nodes = path.read_dir().into_iter().flatten().flatten();
         if (path.starts_with("~") || is_quoted(&path)) && nodes.any(|node| has_data(&node.path())) {
-            // Nodes already have data under this literal path. Prefix `./`, so that a new node without data does not expand or reject it.
+            // Nodes already have data under this literal path. Prefix `./`, so that a new node
+            // without data does not expand or reject it.
             return Ok(Path::new(".").join(path));
         }
         expand_data_dir(path)
@@ -99,7 +106,8 @@ pub(crate) fn dev_dir() -> impl TypedValueParser<Value = PathBuf> {
 
 /// Replaces a leading `~` with the home directory, and rejects a quoted path.
 ///
-/// Does neither if the literal path holds data: release 0.1 created a directory named `~`, and etcd creates one with the quotes in its name.
+/// Does neither if the literal path holds data: release 0.1 created a directory named `~`, and etcd
+/// creates one with the quotes in its name.
 pub(crate) fn expand_data_dir(path: PathBuf) -> Result<PathBuf, String> {
     if path.starts_with("~") && has_data(&path) {
         return Ok(path);
@@ -110,12 +118,14 @@ pub(crate) fn expand_data_dir(path: PathBuf) -> Result<PathBuf, String> {
     replace_tilde(path)
 }
 
-/// Rejects a quoted path, unless a file has that literal name. Otherwise a server would silently create its log under the wrong name.
+/// Rejects a quoted path, unless a file has that literal name. Otherwise a server would silently
+/// create its log under the wrong name.
 pub(crate) fn check_quotes(path: &Path) -> Result<(), String> {
     if is_quoted(path) && !path.exists() { Err(quoted_path_error(path)) } else { Ok(()) }
 }
 
-/// Returns whether a path still has the quotes that a shell would have removed: it starts with a pair of straight quotes, or with any quote followed by `/` or `~`.
+/// Returns whether a path still has the quotes that a shell would have removed: it starts with a
+/// pair of straight quotes, or with any quote followed by `/` or `~`.
 fn is_quoted(path: &Path) -> bool {
     let text = path.to_string_lossy();
     let mut rest = text.chars();

@@ -7,13 +7,15 @@
 //!   'it'\''s'  "C:\dir"     a quote at the start, but invalid for etcdctl: read as a shell would
 //! ```
 
-/// Splits a line into words, without unquoting them. A word that begins with one of `quotes` may have spaces within its quotes.
+/// Splits a line into words, without unquoting them. A word that begins with one of `quotes` may
+/// have spaces within its quotes.
 pub(crate) fn split<'a>(mut line: &'a str, quotes: &[u8]) -> impl Iterator<Item = &'a str> {
     std::iter::from_fn(move || {
         line = line.trim_ascii_start();
         let is_quoted = quotes.contains(line.as_bytes().first()?);
 
-        // Find the first white space outside quotes. `open` is the quote character that is still open.
+        // Find the first white space outside quotes. `open` is the quote character that is still
+        // open.
         let mut open = None;
         let mut is_escaped = false;
         let end = line.bytes().position(|byte| {
@@ -38,7 +40,8 @@ pub(crate) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
     if !word.starts_with(['"', '\'']) {
         return Ok(word.into());
     }
-    // Reject unescaped inner quotes, as in `"{"x":"y"}"`. A shell would drop them, and etcdctl would keep only the `{`.
+    // Reject unescaped inner quotes, as in `"{"x":"y"}"`. A shell would drop them, and etcdctl
+    // would keep only the `{`.
     let unescaped = word.replace("\\\\", "").replace("\\\"", "");
     if unescaped
         .strip_prefix('"')
@@ -47,7 +50,8 @@ pub(crate) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
     {
         return Err("text follows a closing quote; write a quote within double quotes as \\\"");
     }
-    let as_shell_word = || <[String; 1]>::try_from(shlex::split(word)?).ok().map(|[word]| word.into());
+    let as_shell_word =
+        || <[String; 1]>::try_from(shlex::split(word)?).ok().map(|[word]| word.into());
     go_string(word).or_else(as_shell_word).ok_or("a quote is not closed")
 }
 

@@ -1,6 +1,8 @@
-//! Runs a child command for `lock`, `elect`, `watch`, `pull` and `dev`, and the editor for `edit`. Forwards each signal to it exactly once, and reaps all children that exit.
+//! Runs a child command for `lock`, `elect`, `watch`, `pull` and `dev`, and the editor for `edit`.
+//! Forwards each signal to it exactly once, and reaps all children that exit.
 //!
-//! That is all for a command in a [shared](ProcessGroupMode::Shared) process group. A command in its [own](ProcessGroupMode::Own) group must also not outlive this process:
+//! That is all for a command in a [shared](ProcessGroupMode::Shared) process group. A command in
+//! its [own](ProcessGroupMode::Own) group must also not outlive this process:
 //!
 //! ```text
 //!   mokv lock ── signals ─────────────────────────────────────> the command and its group
@@ -8,11 +10,16 @@
 //!       └─────── pipe ──> mokv guard ── SIGKILL at its end ───────┘
 //! ```
 //!
-//! This process is a subreaper: it adopts each descendant whose parent exits. So no descendant can escape from its [tree](super::tree).
+//! This process is a subreaper: it adopts each descendant whose parent exits. So no descendant can
+//! escape from its [tree](super::tree).
 //!
-//! The guard is a helper process that kills the job if this process dies, even by SIGKILL. PR_SET_PDEATHSIG would not reach the command's children. By then init has adopted the orphans, so the guard identifies them by an environment variable that they have inherited.
+//! The guard is a helper process that kills the job if this process dies, even by SIGKILL.
+//! PR_SET_PDEATHSIG would not reach the command's children. By then init has adopted the orphans,
+//! so the guard identifies them by an environment variable that they have inherited.
 //!
-//! In a new PID namespace, this process's group may have no id. The terminal could then be handed to the command, but never taken back. So the command gets its own session, where job control does not apply: it uses the terminal through its standard streams, and has no `/dev/tty`.
+//! In a new PID namespace, this process's group may have no id. The terminal could then be handed
+//! to the command, but never taken back. So the command gets its own session, where job control
+//! does not apply: it uses the terminal through its standard streams, and has no `/dev/tty`.
 
 use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, RandomState};
@@ -31,7 +38,9 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::parent;
-use super::signals::{TERMINATION_SIGNALS, KeyboardSignalTracker, SignalReceiver, signal_exit_code};
+use super::signals::{
+    KeyboardSignalTracker, SignalReceiver, TERMINATION_SIGNALS, signal_exit_code,
+};
 use super::tree::{self, ProcessEntry};
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::input::environment::LOCK_JOB_ENV;
@@ -50,9 +59,11 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Which process group a child command runs in.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ProcessGroupMode {
-    /// The group of this process. Ctrl-Z stops both processes. The command may leave processes running, such as a server that it has restarted.
+    /// The group of this process. Ctrl-Z stops both processes. The command may leave processes
+    /// running, such as a server that it has restarted.
     Shared,
-    /// A new group, which becomes the terminal's foreground group and is killed with the job. Ctrl-Z is ignored.
+    /// A new group, which becomes the terminal's foreground group and is killed with the job.
+    /// Ctrl-Z is ignored.
     Own,
 }
 
@@ -76,14 +87,17 @@ enum ProcessGroupState {
     Own(OwnProcessGroup),
 }
 
-/// The process group that was created for a command. Dropping it kills any processes left in the group.
+/// The process group that was created for a command. Dropping it kills any processes left in the
+/// group.
 struct OwnProcessGroup {
     id: Pid,
-    /// The terminal's previous foreground group, if the command has taken over the terminal. It is restored on drop.
+    /// The terminal's previous foreground group, if the command has taken over the terminal. It is
+    /// restored on drop.
     terminal_owner: Option<Pid>,
     /// The process that kills the job if this process dies. `None` once it has exited.
     guard: Option<Pid>,
-    /// Descendants of this process that existed before the command, such as the `tee` of `mokv lock ... > >(tee log)`. They are not part of the job.
+    /// Descendants of this process that existed before the command, such as the `tee` of
+    /// `mokv lock ... > >(tee log)`. They are not part of the job.
     preexisting: Vec<Pid>,
     /// The write end of the guard's stdin. When it closes, the guard kills the job.
     _pipe: PipeWriter,
@@ -93,14 +107,16 @@ impl ChildJob {
     pub(crate) fn start(mut command: Command, group: ProcessGroupMode) -> io::Result<ChildJob> {
         let events: &[Signal] = match group {
             ProcessGroupMode::Shared => &[Signal::CHILD],
-            // Catch SIGTSTP and SIGTTIN: Ctrl-Z must not suspend this process's lease renewals, nor leave the terminal with a stopped group.
+            // Catch SIGTSTP and SIGTTIN: Ctrl-Z must not suspend this process's lease renewals, nor
+            // leave the terminal with a stopped group.
             ProcessGroupMode::Own => &[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH],
         };
         let events = SignalReceiver::new(events).map_err(io::Error::other)?;
 
         let (id, group_state) = match group {
             ProcessGroupMode::Shared => {
-                // Start recording just before the spawn. An earlier Ctrl-C did not reach the command, so it must be forwarded like any other signal.
+                // Start recording just before the spawn. An earlier Ctrl-C did not reach the
+                // command, so it must be forwarded like any other signal.
                 let keystrokes = KeyboardSignalTracker::record()?;
                 (Pid::from_child(&command.spawn()?), ProcessGroupState::Shared(keystrokes))
             }
@@ -110,14 +126,24 @@ impl ChildJob {
             }
         };
 
-        Ok(ChildJob { id, status: None, interruption: None, got_termination_signal: false, group_state, events })
+        Ok(ChildJob {
+            id,
+            status: None,
+            interruption: None,
+            got_termination_signal: false,
+            group_state,
+            events,
+        })
     }
 
-    /// Sends a signal to the command's own group, or else to the command alone if it is still running.
+    /// Sends a signal to the command's own group, or else to the command alone if it is still
+    /// running.
     fn signal(&self, signal: Signal) {
         match self.group_state {
             ProcessGroupState::Own(_) => _ = kill_process_group(self.id, signal),
-            ProcessGroupState::Shared(_) if self.status.is_none() => _ = kill_process(self.id, signal),
+            ProcessGroupState::Shared(_) if self.status.is_none() => {
+                _ = kill_process(self.id, signal)
+            }
             ProcessGroupState::Shared(_) => {}
         }
     }
@@ -130,13 +156,18 @@ impl ChildJob {
                 return exit_code(status);
             }
 
-            // Resume a command that has the terminal, in case Ctrl-Z or an early read from the terminal has stopped it.
-            if matches!(self.group_state, ProcessGroupState::Own(OwnProcessGroup { terminal_owner: Some(_), .. })) {
+            // Resume a command that has the terminal, in case Ctrl-Z or an early read from the
+            // terminal has stopped it.
+            if matches!(
+                self.group_state,
+                ProcessGroupState::Own(OwnProcessGroup { terminal_owner: Some(_), .. })
+            ) {
                 self.signal(Signal::CONT);
             }
 
             tokio::select! {
-                // Handle forwarded signals first, so that a Ctrl-C is recorded before the exit that it caused.
+                // Handle forwarded signals first, so that a Ctrl-C is recorded before the exit that
+                // it caused.
                 biased;
                 signal = forwarded.next() => self.forward(signal),
                 event = self.events.next() => if event == Signal::WINCH {
@@ -146,25 +177,32 @@ impl ChildJob {
         }
     }
 
-    /// Returns the exit code for the last signal that arrived during [`ChildJob::wait`]. The command may
-    /// have handled that signal.
+    /// Returns the exit code for the last signal that arrived during [`ChildJob::wait`]. The
+    /// command may have handled that signal.
     pub(crate) fn interruption_code(&self) -> Option<i32> {
         self.interruption.map(|signal| signal_exit_code(signal.as_raw()))
     }
 
-    /// Returns whether a termination signal was forwarded to the command, or the command died of a signal. The terminal sends Ctrl-C only to the command's own group, so its exit status is the only evidence of that.
+    /// Returns whether a termination signal was forwarded to the command, or the command died of a
+    /// signal. The terminal sends Ctrl-C only to the command's own group, so its exit status is the
+    /// only evidence of that.
     ///
-    /// A shell reports the signal that killed its child as exit code 128 + N, which also counts. SIGPIPE is the exception: under `pipefail`, a script that has run to completion exits with it if its last line is `... | head`.
+    /// A shell reports the signal that killed its child as exit code 128 + N, which also counts.
+    /// SIGPIPE is the exception: under `pipefail`, a script that has run to completion exits with
+    /// it if its last line is `... | head`.
     pub(crate) fn was_interrupted(&self) -> bool {
         let signal_codes = signal_exit_code(1)..=signal_exit_code(LAST_SIGNAL);
         let shows_signal = |status: WaitStatus| match status.exit_status() {
-            Some(code) => signal_codes.contains(&code) && code != signal_exit_code(Signal::PIPE.as_raw()),
+            Some(code) => {
+                signal_codes.contains(&code) && code != signal_exit_code(Signal::PIPE.as_raw())
+            }
             None => true,
         };
         self.got_termination_signal || self.status.is_some_and(shows_signal)
     }
 
-    /// Terminates a command that has its own group, and all its descendants: with SIGTERM now, and with SIGKILL at `kill_at`.
+    /// Terminates a command that has its own group, and all its descendants: with SIGTERM now, and
+    /// with SIGKILL at `kill_at`.
     pub(crate) async fn terminate(&mut self, kill_at: Instant, forwarded: &mut SignalReceiver) {
         let outside_group = self.descendants().into_iter().filter(|id| !self.is_in_group(*id));
         let outside_group = Vec::from_iter(outside_group);
@@ -192,7 +230,8 @@ impl ChildJob {
         }
     }
 
-    /// Waits until the command and all its descendants have exited. As a subreaper, this process gets a SIGCHLD for the last of them.
+    /// Waits until the command and all its descendants have exited. As a subreaper, this process
+    /// gets a SIGCHLD for the last of them.
     async fn wait_for_all(&mut self, forwarded: &mut SignalReceiver) {
         self.wait(forwarded).await;
         while !self.descendants().is_empty() {
@@ -217,7 +256,8 @@ impl ChildJob {
         self.interruption = Some(signal);
         self.got_termination_signal |= TERMINATION_SIGNALS.contains(&signal);
 
-        // Do not deliver a keyboard signal twice: the terminal has already sent it to the whole foreground group. Forward it only if the command has left that group, as `timeout` does.
+        // Do not deliver a keyboard signal twice: the terminal has already sent it to the whole
+        // foreground group. Forward it only if the command has left that group, as `timeout` does.
         if let ProcessGroupState::Shared(keystrokes) = &mut self.group_state
             && keystrokes.take(signal)
             && group_of(self.id) == Some(getpgrp())
@@ -249,22 +289,27 @@ impl OwnProcessGroup {
     fn start(mut command: Command) -> io::Result<OwnProcessGroup> {
         let (reader, pipe) = io::pipe()?;
         let preexisting = current_descendants();
-        // This can fail, for example under an emulator. Then only orphaned descendants are missed, so continue.
+        // This can fail, for example under an emulator. Then only orphaned descendants are missed,
+        // so continue.
         let _ = set_child_subreaper(Some(getpid()));
 
         let job_marker = format!("{:016x}", RandomState::new().hash_one(()));
         command.env(LOCK_JOB_ENV, &job_marker);
 
-        // Unlike the executable's path, `/proc/self/exe` still works if an upgrade has replaced the file while this process waited.
+        // Unlike the executable's path, `/proc/self/exe` still works if an upgrade has replaced the
+        // file while this process waited.
         let mut guard = Command::new(parent::own_program(Some("/proc/self/exe".into())));
         guard.arg0("mokv").arg("guard").stdin(reader).stdout(Stdio::null()).stderr(Stdio::null());
-        let guard = Some(Pid::from_child(&guard.env(LOCK_JOB_ENV, job_marker).process_group(0).spawn()?));
+        let guard =
+            Some(Pid::from_child(&guard.env(LOCK_JOB_ENV, job_marker).process_group(0).spawn()?));
 
-        // Use nix's `getpgrp`: that of rustix assumes a nonzero group id, which may not hold in a PID namespace.
+        // Use nix's `getpgrp`: that of rustix assumes a nonzero group id, which may not hold in a
+        // PID namespace.
         let own_group = Pid::from_raw(getpgrp().as_raw());
         let mut to_guard = pipe.try_clone()?;
 
-        // The child sends its id to the guard itself, before `exec`. Otherwise this process could be killed after the command has started but before the guard has the id.
+        // The child sends its id to the guard itself, before `exec`. Otherwise this process could
+        // be killed after the command has started but before the guard has the id.
         let enter_group = move || {
             if own_group.is_some() {
                 setpgid(None, None)?
@@ -280,7 +325,8 @@ impl OwnProcessGroup {
         let terminal_owner = own_group.filter(|own| tcgetpgrp(io::stdin()) == Ok(*own));
         let group = OwnProcessGroup { id, terminal_owner, guard, preexisting, _pipe: pipe };
 
-        // Block SIGTTOU, or this process would be stopped when it uses the terminal from the background.
+        // Block SIGTTOU, or this process would be stopped when it uses the terminal from the
+        // background.
         SigSet::from_iter([SIGTTOU]).thread_block()?;
         if terminal_owner.is_some() {
             tcsetpgrp(io::stdin(), id)?;
@@ -288,7 +334,8 @@ impl OwnProcessGroup {
         Ok(group)
     }
 
-    /// Returns whether `process` is a root of the job's process tree: the command, or an orphaned descendant that this process has adopted.
+    /// Returns whether `process` is a root of the job's process tree: the command, or an orphaned
+    /// descendant that this process has adopted.
     fn is_root(&self, process: &ProcessEntry) -> bool {
         process.parent == Some(getpid())
             && Some(process.id) != self.guard
@@ -322,7 +369,8 @@ fn group_of(id: Pid) -> Option<nix::unistd::Pid> {
     getpgid(Some(nix::unistd::Pid::from_raw(id.as_raw_nonzero().get()))).ok()
 }
 
-/// Waits for a signal while no job is running, and returns the exit code for that signal. Meanwhile reaps the processes that earlier commands have left behind.
+/// Waits for a signal while no job is running, and returns the exit code for that signal. Meanwhile
+/// reaps the processes that earlier commands have left behind.
 pub(crate) async fn wait_between_jobs(signals: &mut SignalReceiver) -> Result<i32, CliError> {
     let mut child_exits = SignalReceiver::new(&[Signal::CHILD])?;
     loop {
@@ -336,7 +384,8 @@ pub(crate) async fn wait_between_jobs(signals: &mut SignalReceiver) -> Result<i3
     }
 }
 
-/// Reaps one child that has exited, without blocking. If this process is PID 1, its children include all orphans of the namespace.
+/// Reaps one child that has exited, without blocking. If this process is PID 1, its children
+/// include all orphans of the namespace.
 fn reap_child() -> Option<(Pid, WaitStatus)> {
     wait(WaitOptions::NOHANG).ok()?
 }
@@ -347,7 +396,8 @@ fn exit_code(status: WaitStatus) -> i32 {
     code.expect("the child has ended")
 }
 
-/// Returns whether a command was intended but is empty, as from `-- $COMMAND` or `-- "$COMMAND"` with an unset variable.
+/// Returns whether a command was intended but is empty, as from `-- $COMMAND` or `-- "$COMMAND"`
+/// with an unset variable.
 pub(crate) fn is_missing(command: &[OsString]) -> bool {
     match command.first() {
         Some(program) => program.is_empty(),
@@ -362,9 +412,11 @@ pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> i32 {
     if error.kind() == ErrorKind::NotFound { EXIT_NO_COMMAND } else { EXIT_CANNOT_RUN }
 }
 
-/// Runs `mokv guard`. Reads a process group id from stdin, and waits for the pipe to close, which means that the parent is gone.
+/// Runs `mokv guard`. Reads a process group id from stdin, and waits for the pipe to close, which
+/// means that the parent is gone.
 ///
-/// Then kills that group, all processes with the same [`LOCK_JOB_ENV`] value as this one, and the descendants of both.
+/// Then kills that group, all processes with the same [`LOCK_JOB_ENV`] value as this one, and the
+/// descendants of both.
 pub(crate) fn guard() -> Result<(), CliError> {
     let mut input = Vec::new();
     let read = io::stdin().take(size_of::<i32>() as u64 + 1).read_to_end(&mut input);
@@ -376,7 +428,9 @@ pub(crate) fn guard() -> Result<(), CliError> {
         let job_marker = std::env::var(LOCK_JOB_ENV).map(|value| format!("{LOCK_JOB_ENV}={value}"));
         tree::kill(|process| {
             process.group == Some(group)
-                || job_marker.as_ref().is_ok_and(|job_marker| process.has_variable(job_marker.as_bytes()))
+                || job_marker
+                    .as_ref()
+                    .is_ok_and(|job_marker| process.has_variable(job_marker.as_bytes()))
         });
         let _ = kill_process_group(group, Signal::KILL);
     }

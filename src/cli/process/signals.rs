@@ -1,4 +1,5 @@
-//! Signal handling for commands that run other processes, and for any command that runs as PID 1 of a container.
+//! Signal handling for commands that run other processes, and for any command that runs as PID 1 of
+//! a container.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -18,20 +19,27 @@ const FORWARDED: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
 /// The signals that ask a process to terminate.
-pub(super) const TERMINATION_SIGNALS: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+pub(super) const TERMINATION_SIGNALS: [Signal; 4] =
+    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
 /// The signals that a terminal sends for Ctrl-C and Ctrl-\.
 pub(crate) const KEYBOARD_SIGNALS: [Signal; 2] = [Signal::INT, Signal::QUIT];
 
-/// True until the command creates a [`SignalReceiver`]. While it is true, the handlers of [`exit_on_signals_if_pid_1`] exit the process.
+/// True until the command creates a [`SignalReceiver`]. While it is true, the handlers of
+/// [`exit_on_signals_if_pid_1`] exit the process.
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// If this process is PID 1, installs handlers that exit on a termination signal. The kernel drops signals to PID 1 that have no handler, so Ctrl-C would otherwise do nothing.
+/// If this process is PID 1, installs handlers that exit on a termination signal. The kernel drops
+/// signals to PID 1 that have no handler, so Ctrl-C would otherwise do nothing.
 pub(crate) fn exit_on_signals_if_pid_1() -> Result<(), CliError> {
     if std::process::id() != 1 {
         return Ok(());
     }
-    for signal in TERMINATION_SIGNALS.into_iter().filter(|candidate| !is_ignored(*candidate)).map(Signal::as_raw) {
+    for signal in TERMINATION_SIGNALS
+        .into_iter()
+        .filter(|candidate| !is_ignored(*candidate))
+        .map(Signal::as_raw)
+    {
         register_conditional_shutdown(signal, signal_exit_code(signal), Arc::clone(&IS_UNHANDLED))
             .map_err(handler_error)?;
     }
@@ -54,7 +62,8 @@ fn handler_error(error: std::io::Error) -> CliError {
     failed!("no signal handler: {error}")
 }
 
-/// Receives a set of signals asynchronously. Creating it replaces their default action for the rest of the process's life.
+/// Receives a set of signals asynchronously. Creating it replaces their default action for the rest
+/// of the process's life.
 pub(crate) struct SignalReceiver(Vec<(Signal, unix::Signal)>);
 
 impl SignalReceiver {
@@ -82,15 +91,16 @@ impl SignalReceiver {
     pub(crate) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {
             let mut streams = self.0.iter_mut();
-            let ready =
-                streams.find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
+            let ready = streams
+                .find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
             ready.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 }
 
-/// Records whether each of the [`KEYBOARD_SIGNALS`] came from the terminal or from a process, which [`SignalReceiver`] does not report.
+/// Records whether each of the [`KEYBOARD_SIGNALS`] came from the terminal or from a process, which
+/// [`SignalReceiver`] does not report.
 pub(super) struct KeyboardSignalTracker(SignalsInfo<WithRawSiginfo>);
 
 impl KeyboardSignalTracker {
@@ -98,13 +108,15 @@ impl KeyboardSignalTracker {
         SignalsInfo::new(KEYBOARD_SIGNALS.map(Signal::as_raw)).map(KeyboardSignalTracker)
     }
 
-    /// Returns whether a signal that has just arrived came from the terminal, and not from a process.
+    /// Returns whether a signal that has just arrived came from the terminal, and not from a
+    /// process.
     pub(super) fn take(&mut self, signal: Signal) -> bool {
         if !KEYBOARD_SIGNALS.contains(&signal) {
             return false;
         }
 
-        // `SignalReceiver` coalesces repeats of a signal into one, so consume all pending records instead of stopping at the first match.
+        // `SignalReceiver` coalesces repeats of a signal into one, so consume all pending records
+        // instead of stopping at the first match.
         let records = self.0.pending();
         records.filter(|info| info.si_signo == signal.as_raw() && info.si_code == SI_KERNEL).count()
             > 0

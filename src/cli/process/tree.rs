@@ -1,6 +1,8 @@
 //! Finds and kills all processes of a job, whichever process group or session they are in.
 //!
-//! `timeout`, `setsid` and shells with job control start their own groups, which a signal to the job's group misses. Linux cannot signal a tree of processes, so this module reads `/proc`. If the `/proc` of this PID namespace is not mounted, it finds nothing.
+//! `timeout`, `setsid` and shells with job control start their own groups, which a signal to the
+//! job's group misses. Linux cannot signal a tree of processes, so this module reads `/proc`. If
+//! the `/proc` of this PID namespace is not mounted, it finds nothing.
 
 use std::collections::HashSet;
 use std::fs;
@@ -25,7 +27,8 @@ impl ProcessEntry {
         Some(ProcessEntry { id, parent: next_id()?, group: next_id()? })
     }
 
-    /// Returns whether the process was started with the environment variable `variable`, given as `NAME=VALUE`.
+    /// Returns whether the process was started with the environment variable `variable`, given as
+    /// `NAME=VALUE`.
     pub(super) fn has_variable(&self, variable: &[u8]) -> bool {
         let variables = fs::read(format!("/proc/{}/environ", self.id.as_raw_nonzero()));
         variables.is_ok_and(|all| all.split(|byte| *byte == 0).any(|entry| entry == variable))
@@ -34,12 +37,16 @@ impl ProcessEntry {
 
 /// Returns the processes that satisfy `is_root`, and all their descendants. Parents come first.
 pub(super) fn find(is_root: impl Fn(&ProcessEntry) -> bool) -> Vec<Pid> {
-    let (mut selected, mut others): (Vec<_>, Vec<_>) = process_table().into_iter().partition(is_root);
+    let (mut selected, mut others): (Vec<_>, Vec<_>) =
+        process_table().into_iter().partition(is_root);
 
     let mut generation = 0..selected.len();
     while !generation.is_empty() {
-        let parents: HashSet<Pid> = selected[generation.clone()].iter().map(|process| process.id).collect();
-        selected.extend(others.extract_if(.., |process| process.parent.is_some_and(|id| parents.contains(&id))));
+        let parents: HashSet<Pid> =
+            selected[generation.clone()].iter().map(|process| process.id).collect();
+        selected.extend(
+            others.extract_if(.., |process| process.parent.is_some_and(|id| parents.contains(&id))),
+        );
         generation = generation.end..selected.len();
     }
     selected.iter().map(|process| process.id).collect()
@@ -47,7 +54,9 @@ pub(super) fn find(is_root: impl Fn(&ProcessEntry) -> bool) -> Vec<Pid> {
 
 /// Kills the processes that [`find`] returns.
 ///
-/// First stops them all with SIGSTOP, and searches again until no new one appears. Otherwise a process could fork after the search, and the children of a killed process would be reparented and missed.
+/// First stops them all with SIGSTOP, and searches again until no new one appears. Otherwise a
+/// process could fork after the search, and the children of a killed process would be reparented
+/// and missed.
 pub(super) fn kill(is_root: impl Fn(&ProcessEntry) -> bool) {
     let mut stopped = HashSet::new();
     loop {
@@ -71,7 +80,8 @@ fn process_table() -> Vec<ProcessEntry> {
     let own = getpid();
     let id_in = |name: &str| Pid::from_raw(name.parse::<u32>().ok()?.cast_signed());
 
-    // Give up if `/proc` belongs to another PID namespace, because its ids would name other processes in this one.
+    // Give up if `/proc` belongs to another PID namespace, because its ids would name other
+    // processes in this one.
     let listed_as = fs::read_link("/proc/self").ok().and_then(|link| id_in(link.to_str()?));
     if listed_as != Some(own) {
         return Vec::new();

@@ -1,15 +1,16 @@
-//! Simulates a Raft cluster for tests: servers, their disks and the network. The test triggers each step explicitly, and each step is written to a trace.
+//! Simulates a Raft cluster for tests: servers, their disks and the network. The test triggers each
+//! step explicitly, and each step is written to a trace.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
 
-use super::disk::{Disk, AppliedState};
+use super::disk::{AppliedState, Disk};
 use super::invariants::Invariants;
 use crate::raft::message::LogPosition;
-use crate::raft::{Config, RaftMessage, Raft, Ready, RoleName};
+use crate::raft::{Config, Raft, RaftMessage, Ready, RoleName};
 use crate::types::{
-    Command, Configuration, Entry, EntryBuilder, EntryKind, Index, ClusterMember, NodeId, SnapshotMeta,
-    Term,
+    ClusterMember, Command, Configuration, Entry, EntryBuilder, EntryKind, Index, NodeId,
+    SnapshotMeta, Term,
 };
 
 /// Returns the settings that all servers share, except for `id` and `seed`.
@@ -128,7 +129,8 @@ impl Cluster {
         self.process_readys(id);
     }
 
-    /// Crashes a server. Its first `kept` unfinished writes still reach the disk. Of the next write, only the first `torn` entries do.
+    /// Crashes a server. Its first `kept` unfinished writes still reach the disk. Of the next
+    /// write, only the first `torn` entries do.
     pub(super) fn crash(&mut self, id: NodeId, kept: usize, torn: usize) {
         let server = self.servers.get_mut(&id).expect("a known server");
         server.raft = None;
@@ -178,7 +180,9 @@ impl Cluster {
         crate::raft::wire::encode(&message, &mut bytes);
         let decoded = crate::raft::wire::decode(bytes.freeze()).expect("what was encoded");
         assert_eq!(decoded, message, "a message reads back as it was written");
-        self.with_raft(to, |raft, now_ms| raft.step(from, decoded, now_ms).expect("a possible message"));
+        self.with_raft(to, |raft, now_ms| {
+            raft.step(from, decoded, now_ms).expect("a possible message")
+        });
     }
 
     pub(super) fn read(
@@ -337,7 +341,8 @@ impl Cluster {
         if waits && server.is_disk_held {
             server.writing.push_back(ready);
         } else {
-            // The write completes at once. No earlier write is pending, because only a held disk queues writes.
+            // The write completes at once. No earlier write is pending, because only a held disk
+            // queues writes.
             self.store(id, ready);
         }
     }
@@ -348,7 +353,8 @@ impl Cluster {
             raft.log.position(first.index().prev()).map(|position| position.term)
         });
         for entry in &ready.entries {
-            self.invariants.check_log_matching(entry, before.expect("the entry before it is in the log"));
+            self.invariants
+                .check_log_matching(entry, before.expect("the entry before it is in the log"));
             before = Some(entry.term());
         }
     }
@@ -380,19 +386,26 @@ impl Cluster {
             let _ = writeln!(self.trace, "{} is {} in term {}", id.0, status.role, status.term);
         }
         if now.configuration != before.configuration && before.role.is_some() {
-            let _ = writeln!(self.trace, "{} has {}", id.0, format_configuration(&now.configuration));
+            let _ =
+                writeln!(self.trace, "{} has {}", id.0, format_configuration(&now.configuration));
         }
         if status.role == RoleName::Leader {
             self.invariants.check_election_safety(id, status.term);
             if before.role != now.role {
                 self.invariants.check_leader_completeness(status.term, |index, term| {
-                    index <= raft.log.snapshot().index || raft.log.contains(LogPosition { index, term })
+                    index <= raft.log.snapshot().index
+                        || raft.log.contains(LogPosition { index, term })
                 });
             }
-            // Check durability as soon as an entry commits. Later, another configuration with another majority may be active.
+            // Check durability as soon as an entry commits. Later, another configuration with
+            // another majority may be active.
             for index in before.commit.0.max(raft.log.first_index().0 - 1)..now.commit.0 {
-                let entry =
-                    raft.log.entries_from(Index(index + 1)).next().expect("it is in the log").clone();
+                let entry = raft
+                    .log
+                    .entries_from(Index(index + 1))
+                    .next()
+                    .expect("it is in the log")
+                    .clone();
                 let disk_of = |voter: NodeId| &self.servers[&voter].disk;
                 self.invariants.check_durable_on_majority(&entry, &now.configuration, disk_of);
             }
@@ -415,7 +428,8 @@ pub(super) fn batch(value_bytes: usize) -> EntryBuilder {
 pub(super) fn configuration(voters: &[u64], learners: &[u64]) -> Configuration {
     let member = |id: &u64| {
         let label = format!("node-{id}");
-        let member = ClusterMember { name: label.clone(), peer_addr: label.clone(), rpc_addr: label };
+        let member =
+            ClusterMember { name: label.clone(), peer_addr: label.clone(), rpc_addr: label };
         (NodeId(*id), member)
     };
     Configuration {

@@ -7,7 +7,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::raft::{Ready, RecoveredRaftState, SnapshotWrite};
 use crate::types::{Configuration, Entry, EntryKind, HardState, Index, Revision, SnapshotMeta};
 
-/// The size of a snapshot file. The file repeats the state's digest up to this size, so that a transfer needs several chunks.
+/// The size of a snapshot file. The file repeats the state's digest up to this size, so that a
+/// transfer needs several chunks.
 const FILE_BYTES: usize = 40;
 /// The size of a snapshot chunk.
 pub(super) const CHUNK_BYTES: usize = 16;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::disk::{Disk, AppliedState};
+use super::disk::{AppliedState, Disk};
 use crate::raft::quorum;
 use crate::types::{Configuration, Entry, HardState, Index, NodeId, Term};
 
@@ -30,7 +30,11 @@ impl Invariants {
     }
 
     /// Checks leader completeness: a leader's log holds all entries committed before its term.
-    pub(super) fn check_leader_completeness(&self, term: Term, holds: impl Fn(Index, Term) -> bool) {
+    pub(super) fn check_leader_completeness(
+        &self,
+        term: Term,
+        holds: impl Fn(Index, Term) -> bool,
+    ) {
         let mut earlier = self.committed.values().filter(|(_, by)| *by < term);
         if let Some((entry, _)) = earlier.next_back() {
             assert!(holds(entry.index(), entry.term()), "the leader of {term} lacks {entry:?}");
@@ -56,7 +60,12 @@ impl Invariants {
     }
 
     /// Checks state machine safety: all servers apply the same entry to the same state.
-    pub(super) fn check_state_machine_safety(&mut self, term: Term, entry: &Entry, state: &AppliedState) {
+    pub(super) fn check_state_machine_safety(
+        &mut self,
+        term: Term,
+        entry: &Entry,
+        state: &AppliedState,
+    ) {
         let known = self.committed.entry(entry.index()).or_insert_with(|| (entry.clone(), term));
         assert_eq!(known.0, *entry, "two entries were committed at {}", entry.index());
         let digest = *self.digests.entry(entry.index()).or_insert(state.digest);
@@ -71,7 +80,8 @@ impl Invariants {
         disk_of: impl Fn(NodeId) -> &'a Disk,
     ) {
         if !self.committed.contains_key(&entry.index()) {
-            let holds = quorum::majority_value(configuration, |voter| disk_of(voter).contains(entry));
+            let holds =
+                quorum::majority_value(configuration, |voter| disk_of(voter).contains(entry));
             assert_eq!(
                 holds,
                 Some(true),

@@ -1,12 +1,13 @@
-//! Tests Raft's size limits, its rejection of impossible messages, and its panics on misuse by the driver.
+//! Tests Raft's size limits, its rejection of impossible messages, and its panics on misuse by the
+//! driver.
 
 use bytes::Bytes;
 
 use super::cluster::{batch, configuration, default_config};
 use crate::raft::{
-    ConfChangeError, Config, ImpossibleMessage, MAX_COMMITTED_BYTES, MAX_PENDING_READS,
-    MAX_PENDING_ENTRY_BYTES, RaftMessage, LogPosition, ProposeError, Raft, ReadIndexError, ReadyNumber, RecoveredRaftState,
-    RoleName,
+    ConfChangeError, Config, ImpossibleMessage, LogPosition, MAX_COMMITTED_BYTES,
+    MAX_PENDING_ENTRY_BYTES, MAX_PENDING_READS, ProposeError, Raft, RaftMessage, ReadIndexError,
+    ReadyNumber, RecoveredRaftState, RoleName,
 };
 use crate::types::{Entry, HUNG_DISK_MS, HardState, Index, NodeId, SnapshotMeta, Term};
 
@@ -31,7 +32,8 @@ fn sole_leader() -> Raft {
     raft
 }
 
-/// Returns the leader of a cluster of two. Server 2 has voted for it and has sent nothing since, so no entry commits.
+/// Returns the leader of a cluster of two. Server 2 has voted for it and has sent nothing since, so
+/// no entry commits.
 fn leader_with_idle_follower() -> Raft {
     let mut raft = started(1, &[1, 2]);
     raft.tick(raft.next_deadline_ms());
@@ -59,7 +61,8 @@ fn a_follower_rejects_messages_that_no_leader_sends() {
     let mut raft = started(1, &[1, 2, 3]);
     let term = Term(5);
     let prev = LogPosition::default();
-    let append = |entries, commit| RaftMessage::Append { term, prev, commit: Index(commit), entries };
+    let append =
+        |entries, commit| RaftMessage::Append { term, prev, commit: Index(commit), entries };
     raft.step(NodeId(2), append(vec![Entry::noop(Index(1), term)], 1), 0).expect("a first entry");
 
     let commit = Index(1_000_000_000);
@@ -69,7 +72,10 @@ fn a_follower_rejects_messages_that_no_leader_sends() {
     let error = expect_rejected(&mut raft, 2, RaftMessage::Commit { term, commit });
     assert_eq!(error, ImpossibleMessage::Commit { commit, last });
     let older = vec![Entry::noop(Index(1), Term(1)), Entry::noop(Index(2), Term(1))];
-    assert_eq!(expect_rejected(&mut raft, 2, append(older, 0)), ImpossibleMessage::Conflict(Index(2)));
+    assert_eq!(
+        expect_rejected(&mut raft, 2, append(older, 0)),
+        ImpossibleMessage::Conflict(Index(2))
+    );
     let error = expect_rejected(&mut raft, 3, append(Vec::new(), 0));
     assert_eq!(error, ImpossibleMessage::SecondLeader { term, leader: NodeId(2) });
 }
@@ -92,7 +98,11 @@ fn a_term_that_is_too_far_ahead_raises_the_term_by_a_bounded_step() {
 fn a_live_leader_is_not_deposed_by_a_campaign_for_a_term_too_far_ahead() {
     let mut raft = leader_with_idle_follower();
     let last = raft.summary().last;
-    expect_rejected(&mut raft, 2, RaftMessage::Vote { term: Term(u64::MAX), last, transfer: false });
+    expect_rejected(
+        &mut raft,
+        2,
+        RaftMessage::Vote { term: Term(u64::MAX), last, transfer: false },
+    );
     expect_rejected(&mut raft, 2, RaftMessage::PreVote { term: Term(u64::MAX), last });
 }
 
@@ -121,7 +131,8 @@ fn a_leader_rejects_messages_that_no_follower_sends() {
     let term = Term(1);
     let last = raft.summary().last.index;
     let acknowledged = Index(1_000_000_000);
-    let error = expect_rejected(&mut raft, 2, RaftMessage::Appended { term, match_index: acknowledged });
+    let error =
+        expect_rejected(&mut raft, 2, RaftMessage::Appended { term, match_index: acknowledged });
     assert_eq!(error, ImpossibleMessage::Acknowledged { acknowledged, last });
     let error = expect_rejected(&mut raft, 2, RaftMessage::HeartbeatReply { term, round: 7 });
     assert_eq!(error, ImpossibleMessage::Round(7));
@@ -198,7 +209,8 @@ fn the_pause_after_a_rejected_snapshot_ends_with_its_leader() {
         let meta =
             Box::new(SnapshotMeta { index: Index(5), term: Term(1), ..SnapshotMeta::default() });
         let data = Bytes::from("file");
-        let chunk = RaftMessage::SnapshotChunk { term: Term(term), meta, offset: 0, data, last: true };
+        let chunk =
+            RaftMessage::SnapshotChunk { term: Term(term), meta, offset: 0, data, last: true };
         raft.step(NodeId(leader), chunk, 0).expect("a possible message");
         assert_eq!(raft.is_installing(), is_accepted);
         raft.snapshot_rejected(Index(5), 5_000);
@@ -261,8 +273,10 @@ fn a_log_that_conflicts_with_its_snapshot_is_dropped() {
 #[test]
 #[should_panic(expected = "the log would have a gap")]
 fn a_gap_behind_the_snapshot_is_never_accepted() {
-    let recovered =
-        RecoveredRaftState { entries: vec![Entry::noop(Index(2), Term(1))], ..RecoveredRaftState::default() };
+    let recovered = RecoveredRaftState {
+        entries: vec![Entry::noop(Index(2), Term(1))],
+        ..RecoveredRaftState::default()
+    };
     let _ = Raft::new(default_config(), recovered, 0);
 }
 

@@ -1,6 +1,8 @@
-//! Runs a Raft cluster through random actions and faults while checking its safety properties. Then ends the faults, and checks that the cluster recovers.
+//! Runs a Raft cluster through random actions and faults while checking its safety properties. Then
+//! ends the faults, and checks that the cluster recovers.
 //!
-//! Each seed gives one history. `RAFT_SEEDS=from..to make scenarios TESTS=raft::` selects other seeds.
+//! Each seed gives one history. `RAFT_SEEDS=from..to make scenarios TESTS=raft::` selects other
+//! seeds.
 
 use super::cluster::{Cluster, batch, configuration, default_config};
 use crate::prng::Prng;
@@ -61,7 +63,13 @@ impl RandomHistory {
             };
             cluster.add(NodeId(id), initial, &[], 0);
         }
-        RandomHistory { server_count, fault_percent: prng.below(15), prng, cluster, last_read_context: 0 }
+        RandomHistory {
+            server_count,
+            fault_percent: prng.below(15),
+            prng,
+            cluster,
+            last_read_context: 0,
+        }
     }
 
     fn run(mut self) {
@@ -161,7 +169,8 @@ impl RandomHistory {
         self.cluster.read(id, self.last_read_context);
     }
 
-    /// Delays the writes of this server's disk if fewer than two disks are delayed. Otherwise lets all delayed disks finish.
+    /// Delays the writes of this server's disk if fewer than two disks are delayed. Otherwise lets
+    /// all delayed disks finish.
     fn toggle_disk(&mut self, id: NodeId) {
         let held: Vec<NodeId> = self.cluster.held_disks().collect();
         if held.len() < 2 {
@@ -258,7 +267,8 @@ impl RandomHistory {
         panic!("the cluster has not recovered; entry {proposed:?}");
     }
 
-    /// Returns whether the leader's log ends before `index`, which means that the proposal of an earlier leader at that index was lost.
+    /// Returns whether the leader's log ends before `index`, which means that the proposal of an
+    /// earlier leader at that index was lost.
     fn is_behind(&self, leader: NodeId, index: Index) -> bool {
         self.cluster.raft(leader).is_some_and(|raft| raft.status().last_index < index)
     }

@@ -1,4 +1,5 @@
-//! Runs the golden scripts in `testscripts`. Each script drives a Raft cluster step by step, and its expected output shows one behaviour.
+//! Runs the golden scripts in `testscripts`. Each script drives a Raft cluster step by step, and
+//! its expected output shows one behaviour.
 //!
 //! The trace shows each message, write, applied entry and role change when it occurs; `a → b` is a
 //! message in flight. Messages are delivered and time passes only by command.
@@ -11,8 +12,10 @@ use std::path::Path;
 use goldenscript::{Context, Runner};
 use test_each_file::test_each_path;
 
-use super::cluster::{Cluster, Envelope, batch, configuration, default_config, format_configuration};
-use crate::raft::{Config, RaftMessage, Raft};
+use super::cluster::{
+    Cluster, Envelope, batch, configuration, default_config, format_configuration,
+};
+use crate::raft::{Config, Raft, RaftMessage};
 use crate::types::NodeId;
 
 test_each_path! { in "./src/raft/testscripts" as golden => run_script }
@@ -61,7 +64,8 @@ enum Command {
     Logs(Vec<String>),
     /// Fires the election timeout of one server.
     Timeout(u64),
-    /// Prevents a server from campaigning and voting for `ms` milliseconds, as happens after its start.
+    /// Prevents a server from campaigning and voting for `ms` milliseconds, as happens after its
+    /// start.
     Abstain { id: u64, ms: u64 },
     /// Fires the election timeout of one server and delivers all messages.
     Elect(u64),
@@ -153,7 +157,8 @@ enum Command {
     Restart(u64),
     /// Reports to a server that its link to `peer` broke.
     BreakLink { id: u64, peer: u64 },
-    /// Reports to a leader that it may delay entries and commit notifications for the follower `peer`.
+    /// Reports to a leader that it may delay entries and commit notifications for the follower
+    /// `peer`.
     Patient { id: u64, peer: u64 },
     /// Shows a server's state.
     Status(u64),
@@ -221,7 +226,11 @@ impl Script {
             }
             Command::Transfer { id, to } => {
                 self.request(*id, |raft, now_ms| {
-                    raft.transfer_leadership(to.map(NodeId), crate::raft::LeaderHealth::Degraded, now_ms)
+                    raft.transfer_leadership(
+                        to.map(NodeId),
+                        crate::raft::LeaderHealth::Degraded,
+                        now_ms,
+                    )
                 });
             }
             Command::HoldDisk(id) => cluster.hold_disk(NodeId(*id)),

@@ -6,15 +6,20 @@
 //!          ── HashOutcome ──────────────> a member that differs from a majority stops and heals
 //! ```
 //!
-//! The request precedes all later entries on the link, so no member has applied past its index. A comparison therefore needs no entry in the log.
+//! The request precedes all later entries on the link, so no member has applied past its index. A
+//! comparison therefore needs no entry in the log.
 //!
-//! If stores differ and no hash has a majority of the voters, all members raise the alarm `CORRUPT` and keep their data. The leader repeats the comparison until a majority agrees. A member that finds a wrong checksum in its own store (`store/integrity.rs`) raises the alarm at once, and reports no hash. While it is unknown which store is correct, the leader sends no snapshot: a copy of its possibly wrong store would count as a second vote for its hash.
+//! If stores differ and no hash has a majority of the voters, all members raise the alarm `CORRUPT`
+//! and keep their data. The leader repeats the comparison until a majority agrees. A member that
+//! finds a wrong checksum in its own store (`store/integrity.rs`) raises the alarm at once, and
+//! reports no hash. While it is unknown which store is correct, the leader sends no snapshot: a
+//! copy of its possibly wrong store would count as a second vote for its hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::StoreApplier;
 use crate::raft::SnapshotRead;
-use crate::replica::action::{ReplicaAction, IntegrityEvent};
+use crate::replica::action::{IntegrityEvent, ReplicaAction};
 use crate::replica::context::ReplicaContext;
 use crate::replica::message::PeerMessage;
 use crate::replica::output::ReplicaOutput;
@@ -26,21 +31,26 @@ use crate::types::{CorruptionAlarm, HashCheckOutcome, Index, NodeId, StoreHash};
 const PAGE_BYTES: usize = 128 << 10;
 /// The pause after each page.
 const PAGE_PAUSE_MS: u64 = 2;
-/// The base time for which the leader waits for the members' hashes. It grows with the size of the store.
+/// The base time for which the leader waits for the members' hashes. It grows with the size of the
+/// store.
 const RESPONSE_TIMEOUT_MS: u64 = 15_000;
-/// The base pause before the leader repeats a comparison that has left an alarm or a diverged member.
+/// The base pause before the leader repeats a comparison that has left an alarm or a diverged
+/// member.
 const REPEAT_PAUSE_MS: u64 = 2_000;
-/// `RESPONSE_TIMEOUT_MS` and `REPEAT_PAUSE_MS` each grow by a millisecond per this many bytes of the store. Actual hashing is several times faster.
+/// `RESPONSE_TIMEOUT_MS` and `REPEAT_PAUSE_MS` each grow by a millisecond per this many bytes of
+/// the store. Actual hashing is several times faster.
 const BYTES_PER_MS: usize = 8 << 10;
 /// The time for which the agreement of a majority counts as recent.
 const RECENT_AGREEMENT_MS: u64 = 30_000;
-/// The interval at which the leader resends an unanswered hash request, and a follower resends the report that its store is corrupt.
+/// The interval at which the leader resends an unanswered hash request, and a follower resends the
+/// report that its store is corrupt.
 const RESEND_INTERVAL_MS: u64 = 1_000;
 
 /// The state of this server in hash comparisons, as a member and as the leader.
 #[derive(Debug, Default)]
 pub(super) struct StoreComparison {
-    /// The leader that has requested a hash, and the index that this member must apply before it can compute it.
+    /// The leader that has requested a hash, and the index that this member must apply before it
+    /// can compute it.
     pending_request: Option<(NodeId, Index)>,
     hashing: Option<HashJob>,
     /// The last hash that this member sent. It is cleared when the leader's outcome arrives.
@@ -60,11 +70,14 @@ pub(super) struct StoreComparison {
     repeat_at_ms: u64,
     /// The time at which this leader last saw a majority agree.
     agreed_ms: Option<u64>,
-    /// Set if a comparison should start now, because a server that wants to heal waits for a majority to agree.
+    /// Set if a comparison should start now, because a server that wants to heal waits for a
+    /// majority to agree.
     is_requested: bool,
-    /// The members whose stores differed or were corrupt. They may return from a restart with the same corruption, so they are compared again.
+    /// The members whose stores differed or were corrupt. They may return from a restart with the
+    /// same corruption, so they are compared again.
     suspects: BTreeSet<NodeId>,
-    /// The requests for snapshot chunks that are held back while the stores are in dispute, by follower.
+    /// The requests for snapshot chunks that are held back while the stores are in dispute, by
+    /// follower.
     held_chunks: BTreeMap<NodeId, SnapshotRead>,
 }
 
@@ -93,7 +106,8 @@ impl StoreComparison {
         StoreComparison { requested_ms: now_ms, ..StoreComparison::default() }
     }
 
-    /// Returns the time at which the next page is to be hashed, or `u64::MAX` if no hash is in progress.
+    /// Returns the time at which the next page is to be hashed, or `u64::MAX` if no hash is in
+    /// progress.
     pub(super) fn deadline_ms(&self) -> u64 {
         self.hashing.as_ref().map_or(u64::MAX, |hashing| hashing.continue_at_ms)
     }
@@ -115,7 +129,8 @@ impl<R> StoreApplier<R> {
         self.comparison.is_requested |= self.comparison.round.is_none();
     }
 
-    /// Returns the request for a snapshot chunk if it may be served now. While the stores are in dispute, holds the request back and returns `None`.
+    /// Returns the request for a snapshot chunk if it may be served now. While the stores are in
+    /// dispute, holds the request back and returns `None`.
     pub(crate) fn admit_chunk(&mut self, request: SnapshotRead) -> Option<SnapshotRead> {
         if self.comparison.alarm != CorruptionAlarm::NoMajorityHash {
             return Some(request);
@@ -124,7 +139,9 @@ impl<R> StoreApplier<R> {
         None
     }
 
-    /// Drives hash comparisons, and logs a change of the alarm. The leader begins or ends a round if that is due. Returns the outcome if a round has just ended; it has been sent to the other members.
+    /// Drives hash comparisons, and logs a change of the alarm. The leader begins or ends a round
+    /// if that is due. Returns the outcome if a round has just ended; it has been sent to the other
+    /// members.
     pub(crate) fn compare_stores(
         &mut self,
         requests: &PendingRequests<R>,
@@ -162,21 +179,29 @@ impl<R> StoreApplier<R> {
                     cx.output.send(to, PeerMessage::HashRequest(index.0));
                 }
             }
-        } else if requests.is_caught_up_with_leader(cx.leadership) && self.is_round_due(cx, now_ms) {
+        } else if requests.is_caught_up_with_leader(cx.leadership) && self.is_round_due(cx, now_ms)
+        {
             self.begin_round(requests, cx, now_ms);
         }
         None
     }
 
     fn is_round_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
-        let StoreComparison { requested_ms, repeat_at_ms, is_requested, suspects, .. } = &self.comparison;
-        let is_unresolved = self.is_corrupt() || suspects.iter().any(|id| cx.peers.is_connected(*id));
+        let StoreComparison { requested_ms, repeat_at_ms, is_requested, suspects, .. } =
+            &self.comparison;
+        let is_unresolved =
+            self.is_corrupt() || suspects.iter().any(|id| cx.peers.is_connected(*id));
         *is_requested
             || is_unresolved && now_ms >= *repeat_at_ms
             || cx.config.is_check_due(*requested_ms, now_ms)
     }
 
-    fn begin_round(&mut self, requests: &PendingRequests<R>, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
+    fn begin_round(
+        &mut self,
+        requests: &PendingRequests<R>,
+        cx: &mut ReplicaContext<'_, R>,
+        now_ms: u64,
+    ) {
         let index = cx.raft.summary().last.index;
         let members = &cx.raft.configuration().members;
         self.comparison.suspects.retain(|id| members.contains_key(id));
@@ -211,12 +236,14 @@ impl<R> StoreApplier<R> {
         now_ms: u64,
     ) {
         let StoreComparison { hashing, last_response, .. } = &self.comparison;
-        let is_begun = hashing.as_ref().is_some_and(|job| (job.leader, job.index) == (leader, index));
+        let is_begun =
+            hashing.as_ref().is_some_and(|job| (job.leader, job.index) == (leader, index));
         if is_begun || cx.raft.leadership().1 != Some(leader) {
             return;
         }
 
-        // The outcome of a round clears the stored response. If one is still stored for this index, the leader has resent its request, and gets the same response.
+        // The outcome of a round clears the stored response. If one is still stored for this index,
+        // the leader has resent its request, and gets the same response.
         if let Some(response) = last_response.filter(|response| response.index == index.0) {
             return self.send_hash(leader, index, response.hash.map(StateHash), cx);
         }
@@ -229,12 +256,19 @@ impl<R> StoreApplier<R> {
         self.hash_if_applied(requests, cx);
     }
 
-    /// Starts to compute the hash that the leader has requested, once the requested index is applied.
-    pub(super) fn hash_if_applied(&mut self, requests: &PendingRequests<R>, cx: &mut ReplicaContext<'_, R>) {
+    /// Starts to compute the hash that the leader has requested, once the requested index is
+    /// applied.
+    pub(super) fn hash_if_applied(
+        &mut self,
+        requests: &PendingRequests<R>,
+        cx: &mut ReplicaContext<'_, R>,
+    ) {
         let Some((leader, index)) = self.comparison.pending_request else { return };
-        // A member that cannot hash responds at once without a hash. It may need a snapshot first, and the leader should not wait for that.
-        let can_hash =
-            requests.has_caught_up(cx.raft) && self.store.has_sorted_index() && !self.store.is_corrupt();
+        // A member that cannot hash responds at once without a hash. It may need a snapshot first,
+        // and the leader should not wait for that.
+        let can_hash = requests.has_caught_up(cx.raft)
+            && self.store.has_sorted_index()
+            && !self.store.is_corrupt();
         if can_hash && self.applied.index < index {
             return;
         }
@@ -272,7 +306,8 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Sends this member's hash to the leader, which may be this server. `None` means that the store could not be hashed at `index`.
+    /// Sends this member's hash to the leader, which may be this server. `None` means that the
+    /// store could not be hashed at `index`.
     fn send_hash(
         &mut self,
         leader: NodeId,
@@ -291,7 +326,12 @@ impl<R> StoreApplier<R> {
     }
 
     /// Handles the hash of a member, or its report that its store is corrupt.
-    pub(crate) fn hash_received(&mut self, from: NodeId, response: StoreHash, cx: &ReplicaContext<'_, R>) {
+    pub(crate) fn hash_received(
+        &mut self,
+        from: NodeId,
+        response: StoreHash,
+        cx: &ReplicaContext<'_, R>,
+    ) {
         if response.is_corrupt && cx.raft.configuration().contains(from) {
             self.comparison.suspects.insert(from);
         }
@@ -304,21 +344,30 @@ impl<R> StoreApplier<R> {
     }
 
     /// Evaluates the hashes of the round, and sends the outcome to the other members.
-    fn end_round(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) -> Option<HashCheckOutcome> {
+    fn end_round(
+        &mut self,
+        cx: &mut ReplicaContext<'_, R>,
+        now_ms: u64,
+    ) -> Option<HashCheckOutcome> {
         let ComparisonRound { index, responses, .. } = self.comparison.round.take()?;
 
-        let hashes: BTreeSet<u64> = responses.values().filter_map(|response| response.hash).collect();
+        let hashes: BTreeSet<u64> =
+            responses.values().filter_map(|response| response.hash).collect();
         let agreed = hashes.iter().copied().find(|hash| {
-            let agrees = |id| responses.get(&id).is_some_and(|response| response.hash == Some(*hash));
+            let agrees =
+                |id| responses.get(&id).is_some_and(|response| response.hash == Some(*hash));
             cx.raft.is_majority(agrees)
         });
 
-        // A round without a majority and without conflicting hashes proves nothing, so an existing alarm stays.
+        // A round without a majority and without conflicting hashes proves nothing, so an existing
+        // alarm stays.
         let alarm = match agreed {
             Some(_) => CorruptionAlarm::None,
             None if hashes.len() > 1 => CorruptionAlarm::NoMajorityHash,
             None if self.comparison.alarm != CorruptionAlarm::None => self.comparison.alarm,
-            None if responses.values().any(|response| response.is_corrupt) => CorruptionAlarm::ChecksumMismatch,
+            None if responses.values().any(|response| response.is_corrupt) => {
+                CorruptionAlarm::ChecksumMismatch
+            }
             None => CorruptionAlarm::None,
         };
         let outcome = HashCheckOutcome { index: index.0, agreed, alarm: alarm.into() };
@@ -347,7 +396,8 @@ impl<R> StoreApplier<R> {
         Some(outcome)
     }
 
-    /// Adopts the alarm in the leader's outcome. Returns the requests for snapshot chunks that were held back.
+    /// Adopts the alarm in the leader's outcome. Returns the requests for snapshot chunks that were
+    /// held back.
     pub(crate) fn adopt_alarm(
         &mut self,
         outcome: HashCheckOutcome,
@@ -357,14 +407,24 @@ impl<R> StoreApplier<R> {
     }
 
     /// Stops this server if the outcome shows that its store differs from that of a majority.
-    pub(crate) fn check_own_hash(&mut self, outcome: HashCheckOutcome, output: &mut ReplicaOutput<R>) {
-        if self.comparison.last_response.take().is_some_and(|response| has_diverged(response, outcome)) {
+    pub(crate) fn check_own_hash(
+        &mut self,
+        outcome: HashCheckOutcome,
+        output: &mut ReplicaOutput<R>,
+    ) {
+        if self
+            .comparison
+            .last_response
+            .take()
+            .is_some_and(|response| has_diverged(response, outcome))
+        {
             output.push(ReplicaAction::StoreDiverged(Index(outcome.index)));
         }
     }
 }
 
-/// Returns whether a majority has agreed on a hash, and the responding member has another hash or a corrupt store.
+/// Returns whether a majority has agreed on a hash, and the responding member has another hash or a
+/// corrupt store.
 fn has_diverged(response: StoreHash, outcome: HashCheckOutcome) -> bool {
     let Some(agreed) = outcome.agreed.filter(|_| response.index == outcome.index) else {
         return false;

@@ -1,10 +1,13 @@
-//! Speeds up recovery by deferring the store's sorted key index. Keys are inserted unsorted, and the index is built in steps before the first read.
+//! Speeds up recovery by deferring the store's sorted key index. Keys are inserted unsorted, and
+//! the index is built in steps before the first read.
 //!
 //! ```text
 //!   load the snapshot ──> apply the log ──> sort, within the budget of apply ──> caught up
 //! ```
 //!
-//! The store decides whether one sort at the end is cheaper than sorted inserts. For that it needs an estimate of the keys still to come. A snapshot states its number of keys, and the rest of the log is assumed to add keys at the same rate as its applied part.
+//! The store decides whether one sort at the end is cheaper than sorted inserts. For that it needs
+//! an estimate of the keys still to come. A snapshot states its number of keys, and the rest of the
+//! log is assumed to add keys at the same rate as its applied part.
 
 use super::StoreApplier;
 use crate::replica::action::ReplicaAction;
@@ -12,7 +15,8 @@ use crate::replica::config::ReplicaConfig;
 use crate::replica::output::ReplicaOutput;
 use crate::types::Index;
 
-/// The snapshot from which the store was loaded. It is the baseline for estimating how many keys are still to come.
+/// The snapshot from which the store was loaded. It is the baseline for estimating how many keys
+/// are still to come.
 #[derive(Debug, Default)]
 pub(super) struct BaseSnapshot {
     index: Index,
@@ -27,12 +31,22 @@ impl BaseSnapshot {
 }
 
 impl<R> StoreApplier<R> {
-    /// Passes the number of snapshot keys that are left to load to the store, which may then defer sorting.
-    pub(super) fn expect_snapshot_keys(&mut self, config: &ReplicaConfig, output: &mut ReplicaOutput<R>) {
-        self.expect_keys(self.base_snapshot.key_count.saturating_sub(self.store.len()), config, output);
+    /// Passes the number of snapshot keys that are left to load to the store, which may then defer
+    /// sorting.
+    pub(super) fn expect_snapshot_keys(
+        &mut self,
+        config: &ReplicaConfig,
+        output: &mut ReplicaOutput<R>,
+    ) {
+        self.expect_keys(
+            self.base_snapshot.key_count.saturating_sub(self.store.len()),
+            config,
+            output,
+        );
     }
 
-    /// Estimates how many keys the log up to entry `last` will add, so that the store may defer sorting. The store must not be serving reads yet.
+    /// Estimates how many keys the log up to entry `last` will add, so that the store may defer
+    /// sorting. The store must not be serving reads yet.
     pub(crate) fn expect_logged_keys(
         &mut self,
         last: Index,
@@ -45,14 +59,22 @@ impl<R> StoreApplier<R> {
         self.expect_keys((added.saturating_mul(left) / applied.max(1)) as usize, config, output);
     }
 
-    fn expect_keys(&mut self, coming: usize, config: &ReplicaConfig, output: &mut ReplicaOutput<R>) {
+    fn expect_keys(
+        &mut self,
+        coming: usize,
+        config: &ReplicaConfig,
+        output: &mut ReplicaOutput<R>,
+    ) {
         // Deferring does not pay off for fewer inserts than fit into one apply budget.
-        if let Some(order) = self.store.defer_sorted_index(coming, config.tuning.apply_work as usize) {
+        if let Some(order) =
+            self.store.defer_sorted_index(coming, config.tuning.apply_work as usize)
+        {
             output.push(ReplicaAction::Free(Box::new(order)));
         }
     }
 
-    /// Starts to build the sorted key index, if the store has deferred it. Apply waits until the sort is done.
+    /// Starts to build the sorted key index, if the store has deferred it. Apply waits until the
+    /// sort is done.
     pub(crate) fn require_order(&mut self) {
         self.store.require_sorted_index();
     }

@@ -1,24 +1,30 @@
-//! Measures the passage of time for lease expiry. The leader writes the elapsed time to the log as *ticks*, and leases expire when a tick is applied (`store/lease/mod.rs`).
+//! Measures the passage of time for lease expiry. The leader writes the elapsed time to the log as
+//! *ticks*, and leases expire when a tick is applied (`store/lease/mod.rs`).
 //!
-//! Every member measures the time since it applied the last tick, so a new leader continues where the
-//! old one stopped. The clock never runs faster than real time. It stops while clients cannot renew:
-//! without a leader, while the log accepts no tick or applies it late, and while the process is paused.
+//! Every member measures the time since it applied the last tick, so a new leader continues where
+//! the old one stopped. The clock never runs faster than real time. It stops while clients cannot
+//! renew: without a leader, while the log accepts no tick or applies it late, and while the process
+//! is paused.
 //!
-//! The queue of renewals is emptied before each tick, so no lease expires while its renewal waits at
-//! the leader.
+//! The queue of renewals is emptied before each tick, so no lease expires while its renewal waits
+//! at the leader.
 
 use super::StoreApplier;
 use crate::replica::context::ReplicaContext;
 use crate::replica::requests::PendingRequests;
 use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, Term};
 
-/// The longest time that a renewal waits for the tick from which its TTL counts. A lease may live this much longer than its TTL.
+/// The longest time that a renewal waits for the tick from which its TTL counts. A lease may live
+/// this much longer than its TTL.
 const RENEWAL_TICK_MS: u64 = 200;
-/// The longest interval between ticks while there are leases. A restart of all members loses the time since the last tick.
+/// The longest interval between ticks while there are leases. A restart of all members loses the
+/// time since the last tick.
 const CHECKPOINT_MS: u64 = 5_000;
-/// The most that one reading advances the lease clock. A longer interval is a pause of the process or a clock jump, and must not expire leases.
+/// The most that one reading advances the lease clock. A longer interval is a pause of the process
+/// or a clock jump, and must not expire leases.
 const MAX_STEP_MS: u64 = 500;
-/// The least time for which a new leader expires no lease, so that the clients of the previous leader can reconnect.
+/// The least time for which a new leader expires no lease, so that the clients of the previous
+/// leader can reconnect.
 const GRACE_MS: u64 = 2_000;
 
 /// Measures the time since the last applied tick.
@@ -37,7 +43,8 @@ pub(super) struct LeaseClock {
 }
 
 impl<R> StoreApplier<R> {
-    /// Returns a positive id for a new lease or claim. Each process counts up from its random `seed`.
+    /// Returns a positive id for a new lease or claim. Each process counts up from its random
+    /// `seed`.
     pub(crate) fn generate_id(&mut self, seed: u64) -> i64 {
         self.lease_clock.generated_id_count += 1;
         ((seed >> 2) + self.lease_clock.generated_id_count).cast_signed()
@@ -51,7 +58,8 @@ impl<R> StoreApplier<R> {
         left_ms.unwrap_or(lease.ttl_s.saturating_mul(1000)).saturating_sub(1)
     }
 
-    /// Advances the lease clock. The leader proposes a tick if one is due and the logs have space for it.
+    /// Advances the lease clock. The leader proposes a tick if one is due and the logs have space
+    /// for it.
     pub(crate) fn tick_leases(
         &mut self,
         has_space: bool,
@@ -62,16 +70,19 @@ impl<R> StoreApplier<R> {
         let (term, leader) = cx.raft.leadership();
         self.lease_clock.advance(self.store.lease_time_ms(), leader.map(|_| term), now_ms);
 
-        // A new leader must first apply the ticks of earlier leaders, or it would log the same time twice.
+        // A new leader must first apply the ticks of earlier leaders, or it would log the same time
+        // twice.
         let may_tick = self.applied.term == term && self.lease_clock.proposed_in.is_none();
         if may_tick
             && cx.raft.accepts_proposals()
             && self.is_tick_due(cx, now_ms)
             && has_space
-            // Queued renewals enter the log before the tick, so that no lease expires while its renewal waits here.
+            // Queued renewals enter the log before the tick, so that no lease expires while its
+            // renewal waits here.
             && requests.propose_renewals(true, cx, now_ms)
         {
-            // The tick is proposed directly. In the write queue, a later renewal could overtake it, and that lease would be charged for time before its renewal.
+            // The tick is proposed directly. In the write queue, a later renewal could overtake it,
+            // and that lease would be charged for time before its renewal.
             let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));
             let mut entry = EntryBuilder::new(EntryKind::Commands, tick.len_bytes());
             entry.push(&tick);
@@ -95,7 +106,8 @@ impl<R> StoreApplier<R> {
 }
 
 impl LeaseClock {
-    /// Adds the time since the last reading. `led_term` is the current term, or `None` if it has no known leader, in which case the clock stands still.
+    /// Adds the time since the last reading. `led_term` is the current term, or `None` if it has no
+    /// known leader, in which case the clock stands still.
     fn advance(&mut self, logged_ms: u64, led_term: Option<Term>, now_ms: u64) {
         let step_ms = now_ms.saturating_sub(std::mem::replace(&mut self.read_at_ms, now_ms));
         if led_term.is_some() {
@@ -106,7 +118,10 @@ impl LeaseClock {
         self.proposed_in.take_if(|term| Some(*term) != led_term);
         let ticked_ms = logged_ms - std::mem::replace(&mut self.logged_ms, logged_ms);
         if ticked_ms > 0 {
-            // A tick was applied. Only the member that proposed it can tell how much time has passed since; other members restart from zero. The proposer counts at most `MAX_STEP_MS` of that time: the responses to earlier renewals were delayed as much as the tick, and a client may wait for each response before it renews again.
+            // A tick was applied. Only the member that proposed it can tell how much time has
+            // passed since; other members restart from zero. The proposer counts at most
+            // `MAX_STEP_MS` of that time: the responses to earlier renewals were delayed as much as
+            // the tick, and a client may wait for each response before it renews again.
             let own = self.proposed_in.take();
             self.elapsed_ms =
                 own.map_or(0, |_| self.elapsed_ms.saturating_sub(ticked_ms).min(MAX_STEP_MS));
@@ -125,7 +140,9 @@ mod tests {
             let mut clock = LeaseClock::default();
             clock.advance(0, led_term, 200);
             clock.proposed_in = led_term;
-            (200..200 + waited_ms).step_by(25).for_each(|now_ms| clock.advance(0, led_term, now_ms));
+            (200..200 + waited_ms)
+                .step_by(25)
+                .for_each(|now_ms| clock.advance(0, led_term, now_ms));
             clock.advance(200, led_term, 200 + waited_ms);
             assert_eq!(clock.elapsed_ms, counted_ms);
         }

@@ -1,31 +1,42 @@
-//! Background maintenance of the store: compacts its history, upgrades its format, and frees its memory.
+//! Background maintenance of the store: compacts its history, upgrades its format, and frees its
+//! memory.
 //!
-//! The leader logs compactions and upgrades as commands, so all members do them at the same revision.
+//! The leader logs compactions and upgrades as commands, so all members do them at the same
+//! revision.
 //!
-//! History is kept for the [retention time](crate::replica::lifecycle::startup::HistoryPolicy), within two size limits: the larger of a quarter of the memory limit and `spare_bytes`, and the memory that the keys leave free. Up to `min_bytes` of history are kept beyond the retention time. No history is kept while the disks of a quorum are full, because snapshots contain the history, and only a snapshot frees disk space.
+//! History is kept for the [retention time](crate::replica::lifecycle::startup::HistoryPolicy),
+//! within two size limits: the larger of a quarter of the memory limit and `spare_bytes`, and the
+//! memory that the keys leave free. Up to `min_bytes` of history are kept beyond the retention
+//! time. No history is kept while the disks of a quorum are full, because snapshots contain the
+//! history, and only a snapshot frees disk space.
 //!
-//! The leader uses the lowest memory limit of all members, because a follower cannot compact on its own.
+//! The leader uses the lowest memory limit of all members, because a follower cannot compact on its
+//! own.
 //!
-//! A store begins in the first format, and stored data may be in any. Below [format 3](crate::types::StoreFormat::OLDEST_SERVED), requests wait for the
-//! [upgrade](super::upgrade), because apply would treat them by the old rules and ignore leases and users.
+//! A store begins in the first format, and stored data may be in any. Below [format
+//! 3](crate::types::StoreFormat::OLDEST_SERVED), requests wait for the [upgrade](super::upgrade),
+//! because apply would treat them by the old rules and ignore leases and users.
 
 use std::collections::VecDeque;
 
 use super::StoreApplier;
 use crate::replica::capacity::{CapacityMonitor, ClusterLogSpace};
 use crate::replica::config::ReplicaConfig;
-use crate::replica::context::{ReplicaContext, LeadershipView};
+use crate::replica::context::{LeadershipView, ReplicaContext};
 use crate::replica::requests::PendingRequests;
 use crate::store::ReaderKind;
-use crate::types::{Command, StoreFormat, LogSpace, Revision};
+use crate::types::{Command, LogSpace, Revision, StoreFormat};
 
-/// The number of times that the store's revision is sampled per retention time. This is the resolution of a revision's age.
+/// The number of times that the store's revision is sampled per retention time. This is the
+/// resolution of a revision's age.
 const AGE_SAMPLES: u64 = 60;
 /// With retention by revision count, the interval at which older revisions expire, as in etcd.
 const COUNT_INTERVAL_MS: u64 = 300_000;
-/// How far ahead compactions are forecast. A client resumes its watches at another member within this time.
+/// How far ahead compactions are forecast. A client resumes its watches at another member within
+/// this time.
 const FORECAST_MS: u64 = 30_000;
-/// The least interval between two steps of freeing compacted history, which leaves the rest of the time to clients.
+/// The least interval between two steps of freeing compacted history, which leaves the rest of the
+/// time to clients.
 const TRIM_INTERVAL_MS: u64 = 2;
 
 /// The state of compaction, trimming and defragmentation.
@@ -52,7 +63,8 @@ impl StoreMaintenance {
 }
 
 impl<R> StoreApplier<R> {
-    /// Proposes a compaction or a format upgrade, if one is due. `log_space` is the free space of this server's log.
+    /// Proposes a compaction or a format upgrade, if one is due. `log_space` is the free space of
+    /// this server's log.
     pub(crate) fn maintain(
         &mut self,
         log_space: LogSpace,
@@ -62,7 +74,8 @@ impl<R> StoreApplier<R> {
         now_ms: u64,
     ) {
         self.age_history(cx.config, now_ms);
-        // End client reads that pin too much compacted history. Backups may pin more, as long as there is memory.
+        // End client reads that pin too much compacted history. Backups may pin more, as long as
+        // there is memory.
         self.store.cancel_views(ReaderKind::Client, cx.config.max_memory_bytes / 4);
         self.drop_delete_events(log_space, capacity, cx.config);
 
@@ -86,13 +99,26 @@ impl<R> StoreApplier<R> {
     }
 
     /// Returns whether this server may propose a maintenance command: a compaction or an upgrade.
-    pub(super) fn may_maintain(&self, requests: &PendingRequests<R>, leadership: &LeadershipView) -> bool {
-        // The store of a new leader may be far behind its log, so the leader first applies an entry of its own term.
-        leadership.is_local() && !requests.has_maintenance_command() && self.applied.term >= leadership.term
+    pub(super) fn may_maintain(
+        &self,
+        requests: &PendingRequests<R>,
+        leadership: &LeadershipView,
+    ) -> bool {
+        // The store of a new leader may be far behind its log, so the leader first applies an entry
+        // of its own term.
+        leadership.is_local()
+            && !requests.has_maintenance_command()
+            && self.applied.term >= leadership.term
     }
 
-    /// Drops the watch events of an already compacted delete, if their memory or disk space is needed.
-    pub(crate) fn drop_delete_events(&mut self, log_space: LogSpace, capacity: &CapacityMonitor, config: &ReplicaConfig) {
+    /// Drops the watch events of an already compacted delete, if their memory or disk space is
+    /// needed.
+    pub(crate) fn drop_delete_events(
+        &mut self,
+        log_space: LogSpace,
+        capacity: &CapacityMonitor,
+        config: &ReplicaConfig,
+    ) {
         if log_space < LogSpace::Enough
             || self.store.history_bytes()
                 > self.max_history_bytes(config.max_memory_bytes, capacity, config)
@@ -102,14 +128,21 @@ impl<R> StoreApplier<R> {
     }
 
     /// Returns the first revision that should be readable.
-    fn compaction_target(&self, cluster_space: &ClusterLogSpace<'_>, max_bytes: usize, config: &ReplicaConfig) -> Revision {
+    fn compaction_target(
+        &self,
+        cluster_space: &ClusterLogSpace<'_>,
+        max_bytes: usize,
+        config: &ReplicaConfig,
+    ) -> Revision {
         if cluster_space.quorum_lacks(LogSpace::Enough) {
             return self.store.revision();
         }
         self.first_kept(max_bytes, self.maintenance.expired, config)
     }
 
-    /// Returns the first revision that is expected to be still readable soon: after `FORECAST_MS`, and after the history has grown by an eighth of its maximum size. `limit_bytes` is the lowest memory limit of all members.
+    /// Returns the first revision that is expected to be still readable soon: after `FORECAST_MS`,
+    /// and after the history has grown by an eighth of its maximum size. `limit_bytes` is the
+    /// lowest memory limit of all members.
     pub(crate) fn forecast_compaction(
         &self,
         limit_bytes: usize,
@@ -120,12 +153,14 @@ impl<R> StoreApplier<R> {
         let expiring = self.maintenance.revisions.iter().take_while(|(at_ms, _)| {
             now_ms + FORECAST_MS >= at_ms.saturating_add(config.history().ms)
         });
-        let expired = expiring.map(|(_, revision)| *revision).fold(self.maintenance.expired, Ord::max);
+        let expired =
+            expiring.map(|(_, revision)| *revision).fold(self.maintenance.expired, Ord::max);
         let max_bytes = self.max_history_bytes(limit_bytes, capacity, config);
         self.first_kept(max_bytes / 8 * 7, expired, config)
     }
 
-    /// Returns the first revision to keep, if the history may take `max_bytes` and the revisions up to `expired` are past their retention.
+    /// Returns the first revision to keep, if the history may take `max_bytes` and the revisions up
+    /// to `expired` are past their retention.
     fn first_kept(&self, max_bytes: usize, expired: Revision, config: &ReplicaConfig) -> Revision {
         let bytes = self.store.readable_history_bytes();
         if bytes > max_bytes {
@@ -155,7 +190,8 @@ impl<R> StoreApplier<R> {
         max_bytes.min(capacity.history_limit_bytes(&self.store, limit_bytes))
     }
 
-    /// Samples the current revision, and advances the last expired revision. The samples are not persisted, so after a restart all revisions count as new.
+    /// Samples the current revision, and advances the last expired revision. The samples are not
+    /// persisted, so after a restart all revisions count as new.
     fn age_history(&mut self, config: &ReplicaConfig, now_ms: u64) {
         let StoreMaintenance { revisions, expired, .. } = &mut self.maintenance;
         let keep_ms = config.history().ms;
@@ -182,7 +218,8 @@ impl<R> StoreApplier<R> {
         self.maintenance.has_garbage || self.maintenance.defragment_from.is_some()
     }
 
-    /// Returns the time of the next trim step. Steps follow without a pause if writes may be waiting for the memory that they free.
+    /// Returns the time of the next trim step. Steps follow without a pause if writes may be
+    /// waiting for the memory that they free.
     pub(crate) fn trim_at_ms(&self, may_writes_wait: impl FnOnce() -> bool) -> u64 {
         let is_urgent = self.maintenance.has_garbage && may_writes_wait();
         self.maintenance.trimmed_at_ms + if is_urgent { 0 } else { TRIM_INTERVAL_MS }

@@ -1,17 +1,20 @@
-//! Applies committed entries to the store. The submodules have the background work on the store: compaction, format upgrades, lease ticks and hash comparisons.
+//! Applies committed entries to the store. The submodules have the background work on the store:
+//! compaction, format upgrades, lease ticks and hash comparisons.
 //!
 //! ```text
 //!   raft ──> backlog ── a budget of work each millisecond ──> store ──> Written, Serve
 //! ```
 //!
-//! Apply pauses when its budget is spent, if necessary in the middle of an entry or a command, so that Raft and reads can run in between. The applied index and snapshots cover only whole entries.
+//! Apply pauses when its budget is spent, if necessary in the middle of an entry or a command, so
+//! that Raft and reads can run in between. The applied index and snapshots cover only whole
+//! entries.
 
 mod comparison;
-mod lease_clock;
 mod deferred_sort;
+mod lease_clock;
+mod maintenance;
 mod replay;
 mod upgrade;
-mod maintenance;
 
 use std::collections::VecDeque;
 
@@ -25,29 +28,35 @@ use super::failure::RequestFailure;
 use super::output::ReplicaOutput;
 use super::requests::{PendingRequests, WriteWaiter};
 use crate::storage::{SnapshotEncoder, SnapshotPart};
-use crate::store::{ApplyOutcome, ReaderKind, Store, PrefetchedCommands, StoreView};
+use crate::store::{ApplyOutcome, PrefetchedCommands, ReaderKind, Store, StoreView};
 use crate::types::{
-    ClusterId, CommandIter, Configuration, Entry, EntryKind, StoreFormat, HistoryStart, Index, SnapshotMeta,
+    ClusterId, CommandIter, Configuration, Entry, EntryKind, HistoryStart, Index, SnapshotMeta,
+    StoreFormat,
 };
 use comparison::StoreComparison;
-use lease_clock::LeaseClock;
 use deferred_sort::BaseSnapshot;
+use lease_clock::LeaseClock;
+use maintenance::StoreMaintenance;
 use replay::StartupReplay;
 use upgrade::FormatUpgrade;
-use maintenance::StoreMaintenance;
 
-/// The most entries in the apply backlog. Later committed entries stay in the Raft log until the backlog shrinks.
+/// The most entries in the apply backlog. Later committed entries stay in the Raft log until the
+/// backlog shrinks.
 const MAX_BACKLOG: usize = 16;
-/// The number of entries between two hashes of the store for the simulator's checks. Each hash reads the whole store.
+/// The number of entries between two hashes of the store for the simulator's checks. Each hash
+/// reads the whole store.
 const HASH_INTERVAL: u64 = 16;
-/// Limits the capacity that is reserved for the keys of a snapshot to one key per this many bytes of the memory limit. The store that the snapshot replaces may still occupy most of the memory.
+/// Limits the capacity that is reserved for the keys of a snapshot to one key per this many bytes
+/// of the memory limit. The store that the snapshot replaces may still occupy most of the memory.
 const RESERVED_KEY_BYTES: usize = 256;
 
 /// Owns the store, applies committed entries to it, and runs its background work.
 #[derive(Debug)]
 pub(crate) struct StoreApplier<R> {
     store: Store,
-    /// The last entry that was applied to the store, and the configuration as of that entry. The index never exceeds the commit index. The `revision` field is updated only when a snapshot is opened or installed.
+    /// The last entry that was applied to the store, and the configuration as of that entry. The
+    /// index never exceeds the commit index. The `revision` field is updated only when a snapshot
+    /// is opened or installed.
     applied: SnapshotMeta,
     backlog: ApplyBacklog<R>,
     maintenance: StoreMaintenance,
@@ -80,9 +89,11 @@ struct BacklogEntry<R> {
     commands: CommandIter,
     /// The number of commands that are applied.
     applied_count: u32,
-    /// An upper bound on the bytes that this server's writes in the entry copy from existing values (puts with `ignore_value`).
+    /// An upper bound on the bytes that this server's writes in the entry copy from existing values
+    /// (puts with `ignore_value`).
     copied_bytes: usize,
-    /// The requesters that wait for results, each with the position of its first command in the entry.
+    /// The requesters that wait for results, each with the position of its first command in the
+    /// entry.
     waiters: VecDeque<(u32, WriteWaiter<R>)>,
 }
 
@@ -112,8 +123,13 @@ pub(crate) struct ApplyProgress {
 }
 
 impl<R> StoreApplier<R> {
-    /// Creates an applier with an empty store. The caller must then load the snapshot that `applied` describes.
-    pub(crate) fn new(config: &ReplicaConfig, applied: SnapshotMeta, now_ms: u64) -> StoreApplier<R> {
+    /// Creates an applier with an empty store. The caller must then load the snapshot that
+    /// `applied` describes.
+    pub(crate) fn new(
+        config: &ReplicaConfig,
+        applied: SnapshotMeta,
+        now_ms: u64,
+    ) -> StoreApplier<R> {
         StoreApplier {
             store: Store::new(config.hash_seed, config.publishes_changes, config.tuning.trim_steps)
                 .with_summary_ranges(config.tuning.summary_ranges),
@@ -133,7 +149,8 @@ impl<R> StoreApplier<R> {
         &self.store
     }
 
-    /// Returns the store mutably, to open and read views. Callers must not change keys; only the applier does.
+    /// Returns the store mutably, to open and read views. Callers must not change keys; only the
+    /// applier does.
     pub(crate) fn store_mut(&mut self) -> &mut Store {
         &mut self.store
     }
@@ -150,14 +167,16 @@ impl<R> StoreApplier<R> {
 
     /// Returns whether apply is paused in the middle of an entry.
     pub(crate) fn is_within_entry(&self) -> bool {
-        self.store.is_paused() || self.backlog.entries.front().is_some_and(|first| first.applied_count > 0)
+        self.store.is_paused()
+            || self.backlog.entries.front().is_some_and(|first| first.applied_count > 0)
     }
 
     pub(crate) fn has_backlog(&self) -> bool {
         !self.backlog.entries.is_empty()
     }
 
-    /// Returns whether the backlog is at its limit, so that later committed entries must stay in the log.
+    /// Returns whether the backlog is at its limit, so that later committed entries must stay in
+    /// the log.
     pub(crate) fn is_full(&self) -> bool {
         self.backlog.entries.len() >= MAX_BACKLOG
     }
@@ -167,7 +186,8 @@ impl<R> StoreApplier<R> {
         self.backlog.len_bytes
     }
 
-    /// Returns an upper bound on the bytes that this server's writes in the backlog copy from existing values.
+    /// Returns an upper bound on the bytes that this server's writes in the backlog copy from
+    /// existing values.
     pub(crate) fn copied_bytes(&self) -> usize {
         self.backlog.entries.iter().map(|committed| committed.copied_bytes).sum()
     }
@@ -204,15 +224,18 @@ impl<R> StoreApplier<R> {
         });
     }
 
-    /// Renews the work `budget` if a new millisecond has begun. Returns whether an entry can be applied now.
+    /// Renews the work `budget` if a new millisecond has begun. Returns whether an entry can be
+    /// applied now.
     pub(crate) fn poll_budget(&mut self, budget: u64, now_ms: u64) -> bool {
         self.backlog.renew_budget(budget, now_ms);
         let is_waiting = self.is_scanning() || self.store.is_sorting();
-        // A backup can begin only between two entries. So no entry is started on the last quarter of the budget, where it would probably pause in the middle.
+        // A backup can begin only between two entries. So no entry is started on the last quarter
+        // of the budget, where it would probably pause in the middle.
         self.backlog.remaining_work > budget / 4 && self.has_backlog() && !is_waiting
     }
 
-    /// Applies the first entry of the backlog until the budget is spent, and responds to the requests that complete.
+    /// Applies the first entry of the backlog until the budget is spent, and responds to the
+    /// requests that complete.
     pub(crate) fn apply_next(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -233,7 +256,8 @@ impl<R> StoreApplier<R> {
         }
 
         assert!(committed.commands.next().is_none(), "an entry has more commands than it says");
-        // A waiter is left over only if a faulty leader has reported a position beyond the end of the entry.
+        // A waiter is left over only if a faulty leader has reported a position beyond the end of
+        // the entry.
         let misplaced = committed.waiters.into_iter().map(|(_, waiter)| waiter).collect();
         requests.fail(misplaced, RequestFailure::OutcomeUnknown, cx.output);
 
@@ -255,7 +279,8 @@ impl<R> StoreApplier<R> {
             let configuration = Configuration::decode(entry.body())
                 .expect("an entry that passed its checksum was written by this code");
             self.applied.configuration = configuration.clone();
-            // A restart replays old configuration entries, so only the latest configuration is logged.
+            // A restart replays old configuration entries, so only the latest configuration is
+            // logged.
             if cx.raft.configuration_index_and_term().0 == entry.index() {
                 cx.output.event(ReplicaEvent::ConfigurationCommitted(configuration));
             }
@@ -266,7 +291,8 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Applies commands of an entry until it is complete or the budget is spent. Returns the results that clients of this server wait for.
+    /// Applies commands of an entry until it is complete or the budget is spent. Returns the
+    /// results that clients of this server wait for.
     fn apply_commands(
         &mut self,
         committed: &mut BacklogEntry<R>,
@@ -284,7 +310,8 @@ impl<R> StoreApplier<R> {
             } else {
                 // The store builds a response only if a requester waits for it here.
                 let responds = waiters.front().is_some_and(|(at, waiter)| {
-                    at == applied_count && matches!(waiter, WriteWaiter::Local(_) | WriteWaiter::Delegated { .. })
+                    at == applied_count
+                        && matches!(waiter, WriteWaiter::Local(_) | WriteWaiter::Delegated { .. })
                 });
                 self.store.begin_next(&mut upcoming, responds, until)
             };
@@ -308,7 +335,8 @@ impl<R> StoreApplier<R> {
         output.trace(|| TraceStep::Hashed(applied.index, store.state_hash(), store.history_hash()));
     }
 
-    /// Opens a view of the store, and an encoder for its pages. The store must be between two entries. The encoder uses the store's format, or `latest` if that is older.
+    /// Opens a view of the store, and an encoder for its pages. The store must be between two
+    /// entries. The encoder uses the store's format, or `latest` if that is older.
     pub(crate) fn open_snapshot(
         &mut self,
         cluster: ClusterId,
@@ -327,14 +355,28 @@ impl<R> StoreApplier<R> {
     }
 
     /// Discards the backlog, because a snapshot replaces the store.
-    pub(crate) fn discard_backlog(&mut self, requests: &mut PendingRequests<R>, output: &mut ReplicaOutput<R>) {
+    pub(crate) fn discard_backlog(
+        &mut self,
+        requests: &mut PendingRequests<R>,
+        output: &mut ReplicaOutput<R>,
+    ) {
         let entries = std::mem::replace(&mut self.backlog, ApplyBacklog::new()).entries;
         let waiters = entries.into_iter().flat_map(|committed| committed.waiters);
-        requests.fail(waiters.map(|(_, waiter)| waiter).collect(), RequestFailure::OutcomeUnknown, output);
+        requests.fail(
+            waiters.map(|(_, waiter)| waiter).collect(),
+            RequestFailure::OutcomeUnknown,
+            output,
+        );
     }
 
-    /// Loads the next part of a snapshot into the store. The header, which comes first, clears the store.
-    pub(crate) fn load(&mut self, part: SnapshotPart, config: &ReplicaConfig, output: &mut ReplicaOutput<R>) {
+    /// Loads the next part of a snapshot into the store. The header, which comes first, clears the
+    /// store.
+    pub(crate) fn load(
+        &mut self,
+        part: SnapshotPart,
+        config: &ReplicaConfig,
+        output: &mut ReplicaOutput<R>,
+    ) {
         match part {
             SnapshotPart::Header { meta, compacted, keys, .. } => {
                 output.push(ReplicaAction::Free(Box::new(self.store.clear())));
@@ -360,7 +402,11 @@ impl<R> StoreApplier<R> {
     }
 
     /// Advances the applied index to a snapshot from the leader, which is now durable and loaded.
-    pub(crate) fn snapshot_installed(&mut self, meta: &SnapshotMeta, output: &mut ReplicaOutput<R>) {
+    pub(crate) fn snapshot_installed(
+        &mut self,
+        meta: &SnapshotMeta,
+        output: &mut ReplicaOutput<R>,
+    ) {
         assert!(meta.index >= self.applied.index, "a snapshot never takes the store back");
         self.applied = meta.clone();
         output.event(ReplicaEvent::SnapshotInstalled(meta.clone()));

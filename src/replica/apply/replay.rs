@@ -1,11 +1,15 @@
-//! Lets a server start with a lower memory limit than its data was written under, by dropping old history while it replays its log.
+//! Lets a server start with a lower memory limit than its data was written under, by dropping old
+//! history while it replays its log.
 //!
 //! ```text
 //!   load and replay ── the history exceeds its limit ──> scan the rest of the log for reads of old revisions
 //!                   ──> continue, dropping the oldest history ──> log that compaction ──> serve, take a snapshot
 //! ```
 //!
-//! Only a sole voter can do this, because only it can be sure that its compaction will be the next command in the log. Until that command is applied, the store is ahead of the log, so the server starts no request, changes no member, and takes no snapshot. Any other member loads all its data, and logs a warning.
+//! Only a sole voter can do this, because only it can be sure that its compaction will be the next
+//! command in the log. Until that command is applied, the store is ahead of the log, so the server
+//! starts no request, changes no member, and takes no snapshot. Any other member loads all its
+//! data, and logs a warning.
 
 use super::StoreApplier;
 use crate::raft::Raft;
@@ -16,7 +20,8 @@ use crate::replica::context::ReplicaContext;
 use crate::store::HistoricalReads;
 use crate::types::{Command, Entry, EntryBuilder, EntryKind, Index};
 
-/// The state of a sole voter's log replay at startup, during which it may drop history to fit its memory limit.
+/// The state of a sole voter's log replay at startup, during which it may drop history to fit its
+/// memory limit.
 #[derive(Debug)]
 pub(super) struct StartupReplay {
     /// The replay ends when the entry at this index is applied.
@@ -41,7 +46,8 @@ enum LogReplayStage {
 }
 
 impl<R> StoreApplier<R> {
-    /// Allows the store to drop history until the recovered log is applied, if this server is the only voter.
+    /// Allows the store to drop history until the recovered log is applied, if this server is the
+    /// only voter.
     pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &ReplicaConfig) {
         // Restored servers compare the hashes of their stores, so they must keep all history.
         if raft.is_sole_voter() && config.start.restored.is_none() {
@@ -51,22 +57,28 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns whether the startup replay is in progress. Requests, snapshots and membership changes wait for its end.
+    /// Returns whether the startup replay is in progress. Requests, snapshots and membership
+    /// changes wait for its end.
     pub(crate) fn is_replaying(&self) -> bool {
         self.replay.is_some()
     }
 
-    /// Returns whether the log is being scanned for reads of old revisions. Loading and apply must wait for the scan.
+    /// Returns whether the log is being scanned for reads of old revisions. Loading and apply must
+    /// wait for the scan.
     pub(crate) fn is_scanning(&self) -> bool {
         self.replay.as_ref().is_some_and(|replay| replay.stage == LogReplayStage::Scanning)
     }
 
     /// Returns whether the store has dropped history for which no compaction entry is applied yet.
     pub(super) fn is_ahead_of_log(&self) -> bool {
-        self.replay.as_ref().is_some_and(|replay| matches!(replay.stage, LogReplayStage::Dropped | LogReplayStage::Logged))
+        self.replay.as_ref().is_some_and(|replay| {
+            matches!(replay.stage, LogReplayStage::Dropped | LogReplayStage::Logged)
+        })
     }
 
-    /// Drops history if it exceeds its memory limit during a replay, and warns once if the store is still too large. Call it after each snapshot chunk and each whole entry. If the rest of the log must be scanned first, returns the index at which that scan starts.
+    /// Drops history if it exceeds its memory limit during a replay, and warns once if the store is
+    /// still too large. Call it after each snapshot chunk and each whole entry. If the rest of the
+    /// log must be scanned first, returns the index at which that scan starts.
     pub(crate) fn fit_history(
         &mut self,
         capacity: &CapacityMonitor,
@@ -75,7 +87,8 @@ impl<R> StoreApplier<R> {
         let max_memory_bytes = cx.config.max_memory_bytes;
         let applied = self.applied.index;
 
-        if let Some(replay) = self.replay.as_mut().filter(|active| active.stage != LogReplayStage::Logged)
+        if let Some(replay) =
+            self.replay.as_mut().filter(|active| active.stage != LogReplayStage::Logged)
             && let space_bytes = capacity.history_limit_bytes(&self.store, max_memory_bytes)
             && self.store.readable_history_bytes() > space_bytes
         {
@@ -92,13 +105,18 @@ impl<R> StoreApplier<R> {
             let history_bytes = self.store.readable_history_bytes();
             self.is_oversized = key_bytes + history_bytes > max_memory_bytes;
             if self.is_oversized {
-                cx.output.event(ReplicaEvent::Oversized { key_bytes, history_bytes, max_memory_bytes });
+                cx.output.event(ReplicaEvent::Oversized {
+                    key_bytes,
+                    history_bytes,
+                    max_memory_bytes,
+                });
             }
         }
         None
     }
 
-    /// Scans the next entries of the log for reads of old revisions. Returns the next index to read, or `None` if the scan is complete.
+    /// Scans the next entries of the log for reads of old revisions. Returns the next index to
+    /// read, or `None` if the scan is complete.
     pub(crate) fn scan_entries(&mut self, entries: &[Entry]) -> Option<Index> {
         let replay = self.replay.as_mut().expect("a replay outlasts its survey");
         entries.iter().for_each(|entry| replay.reads.push(entry));
@@ -109,9 +127,11 @@ impl<R> StoreApplier<R> {
         (next <= replay.last).then_some(next)
     }
 
-    /// Ends the replay once its last entry is applied. If history was dropped, first proposes the matching compaction.
+    /// Ends the replay once its last entry is applied. If history was dropped, first proposes the
+    /// matching compaction.
     pub(crate) fn end_replay(&mut self, cx: &mut ReplicaContext<'_, R>) {
-        let Some(replay) = self.replay.as_mut().filter(|active| self.applied.index >= active.last) else {
+        let Some(replay) = self.replay.as_mut().filter(|active| self.applied.index >= active.last)
+        else {
             return;
         };
         if replay.stage != LogReplayStage::Dropped {
@@ -130,8 +150,13 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns true, once, when an oversized store fits into its memory limit again. The caller must then take a snapshot, or the next start would load the oversized data again.
-    pub(crate) fn take_has_shrunk(&mut self, capacity: &CapacityMonitor, config: &ReplicaConfig) -> bool {
+    /// Returns true, once, when an oversized store fits into its memory limit again. The caller
+    /// must then take a snapshot, or the next start would load the oversized data again.
+    pub(crate) fn take_has_shrunk(
+        &mut self,
+        capacity: &CapacityMonitor,
+        config: &ReplicaConfig,
+    ) -> bool {
         let has_shrunk = self.is_oversized
             && self.store.memory_bytes() <= config.max_memory_bytes
             && self.store.readable_history_bytes()

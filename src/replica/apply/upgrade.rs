@@ -1,6 +1,11 @@
-//! Raises the data format of the store after a rolling upgrade. Until then, a rollback to the previous release is possible.
+//! Raises the data format of the store after a rolling upgrade. Until then, a rollback to the
+//! previous release is possible.
 //!
-//! Every member supports [`StoreFormat::AUTOMATIC`], so the leader logs that format at once. A new cluster has no release to roll back to, and gets the latest format if all its members support it. Otherwise a later format waits until each member has reported support for it, and the upgrade is finalized: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::lifecycle::startup::MemberSettings::finish_upgrade_after_ms).
+//! Every member supports [`StoreFormat::AUTOMATIC`], so the leader logs that format at once. A new
+//! cluster has no release to roll back to, and gets the latest format if all its members support
+//! it. Otherwise a later format waits until each member has reported support for it, and the
+//! upgrade is finalized: at a client's request, or after
+//! [`finish_upgrade_after_ms`](crate::replica::lifecycle::startup::MemberSettings::finish_upgrade_after_ms).
 //!
 //! ```text
 //!   client ──> follower ── Poll, PollReply ──> each other member
@@ -8,7 +13,9 @@
 //!                                    └── logs the upgrade
 //! ```
 //!
-//! A member reports its latest format only when it connects, and may have been rolled back since. A reply to the poll shows that the same process still runs. A member that is rolled back after its reply stops when it receives the upgrade entry.
+//! A member reports its latest format only when it connects, and may have been rolled back since. A
+//! reply to the poll shows that the same process still runs. A member that is rolled back after its
+//! reply stops when it receives the upgrade entry.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +27,12 @@ use crate::replica::context::ReplicaContext;
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::PendingRequests;
 use crate::storage::snapshot_format;
-use crate::types::{Command, Entry, StoreFormat, NodeId, Revision, Term};
+use crate::types::{Command, Entry, NodeId, Revision, StoreFormat, Term};
 
 /// The least time for which the replies to a poll stay valid.
 const POLL_VALIDITY_MS: u64 = 1_000;
-/// A follower that is silent for this long no longer counts as upgraded, which resets the timer for automatic finalization.
+/// A follower that is silent for this long no longer counts as upgraded, which resets the timer for
+/// automatic finalization.
 const MAX_SILENCE_MS: u64 = 60_000;
 
 /// The state of an upgrade that is not finalized yet.
@@ -32,7 +40,8 @@ const MAX_SILENCE_MS: u64 = 60_000;
 pub(super) struct FormatUpgrade {
     prng: Prng,
     poll: Option<UpgradePoll>,
-    /// The term in which this server leads, and the time since which all members run the new release.
+    /// The term in which this server leads, and the time since which all members run the new
+    /// release.
     upgraded_since: Option<(Term, u64)>,
     /// The latest format that this server has proposed. Its log may not have the entry yet.
     proposed: StoreFormat,
@@ -73,7 +82,8 @@ impl FormatUpgrade {
 }
 
 impl<R> StoreApplier<R> {
-    /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it waits for the result.
+    /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it
+    /// waits for the result.
     pub(crate) fn finalize_upgrade(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -108,7 +118,8 @@ impl<R> StoreApplier<R> {
         FinalizeStatus::Requested
     }
 
-    /// Proposes the initial format of a new cluster, or raises the format of old data to [`StoreFormat::AUTOMATIC`].
+    /// Proposes the initial format of a new cluster, or raises the format of old data to
+    /// [`StoreFormat::AUTOMATIC`].
     pub(super) fn raise_old_format(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -120,16 +131,24 @@ impl<R> StoreApplier<R> {
         let oldest_format = members.map(|id| cx.peers.format_of(id)).fold(Some(latest), Ord::min);
         let is_new = self.store.revision() == Revision(0);
 
-        // A member reports its latest format when it connects. In a new cluster, wait briefly for initial members that have not connected yet.
-        let connects_until_ms = cx.leadership.since_ms + POLL_VALIDITY_MS.max(cx.raft.timing().settle_ms());
+        // A member reports its latest format when it connects. In a new cluster, wait briefly for
+        // initial members that have not connected yet.
+        let connects_until_ms =
+            cx.leadership.since_ms + POLL_VALIDITY_MS.max(cx.raft.timing().settle_ms());
         if is_new && oldest_format.is_none() && now_ms < connects_until_ms {
             return;
         }
-        let format = if is_new && oldest_format == Some(latest) { latest } else { StoreFormat::AUTOMATIC };
+        let format =
+            if is_new && oldest_format == Some(latest) { latest } else { StoreFormat::AUTOMATIC };
         self.propose_upgrade(format, requests, now_ms);
     }
 
-    fn propose_upgrade(&mut self, format: StoreFormat, requests: &mut PendingRequests<R>, now_ms: u64) {
+    fn propose_upgrade(
+        &mut self,
+        format: StoreFormat,
+        requests: &mut PendingRequests<R>,
+        now_ms: u64,
+    ) {
         self.upgrade.proposed = self.upgrade.proposed.max(format);
         requests.write_maintenance(&Command::Upgrade(format), now_ms);
     }
@@ -139,7 +158,8 @@ impl<R> StoreApplier<R> {
         self.upgrade.proposed
     }
 
-    /// Finalizes the upgrade once all members have run the new release for long enough under this leader.
+    /// Finalizes the upgrade once all members have run the new release for long enough under this
+    /// leader.
     pub(super) fn finalize_upgrade_if_due(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -175,8 +195,14 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Handles the latest format of a peer that has just connected. The peer may be a new process of an older release, so its poll reply no longer counts.
-    pub(crate) fn format_received(&mut self, peer: NodeId, latest: StoreFormat, cx: &ReplicaContext<'_, R>) {
+    /// Handles the latest format of a peer that has just connected. The peer may be a new process
+    /// of an older release, so its poll reply no longer counts.
+    pub(crate) fn format_received(
+        &mut self,
+        peer: NodeId,
+        latest: StoreFormat,
+        cx: &ReplicaContext<'_, R>,
+    ) {
         self.forget_reply(peer);
         if latest < cx.config.tuning.latest_format && cx.raft.configuration().contains(peer) {
             self.upgrade.upgraded_since = None;
@@ -220,8 +246,14 @@ impl<R> StoreApplier<R> {
     }
 }
 
-/// Returns whether a message has entries or a snapshot in a format that this release does not support. The caller must not pass such a message to Raft. If the sender may be the current leader, this also stops the server.
-pub(crate) fn reject_unknown_format<R>(from: NodeId, message: &RaftMessage, cx: &mut ReplicaContext<'_, R>) -> bool {
+/// Returns whether a message has entries or a snapshot in a format that this release does not
+/// support. The caller must not pass such a message to Raft. If the sender may be the current
+/// leader, this also stops the server.
+pub(crate) fn reject_unknown_format<R>(
+    from: NodeId,
+    message: &RaftMessage,
+    cx: &mut ReplicaContext<'_, R>,
+) -> bool {
     let format = match message {
         RaftMessage::Append { entries, .. } => entries.iter().filter_map(Entry::upgrade).max(),
         RaftMessage::SnapshotChunk { offset: 0, data, .. } => snapshot_format(data),

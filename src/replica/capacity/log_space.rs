@@ -4,29 +4,38 @@
 //!   storage ── LogSpace ──> follower ── PeerMessage::LogSpace ──> leader: the free space of a majority
 //! ```
 //!
-//! All members append the same entries, so equal disks fill up together. The leader accepts only writes that fit on its own disk and on those of a majority. One full follower does not block the others: its log waits for free space, and catches up later. Until then it rejects calls, so that clients try another member (`serving`), and passes deletes to the leader (`delegate`).
+//! All members append the same entries, so equal disks fill up together. The leader accepts only
+//! writes that fit on its own disk and on those of a majority. One full follower does not block the
+//! others: its log waits for free space, and catches up later. Until then it rejects calls, so that
+//! clients try another member (`serving`), and passes deletes to the leader (`delegate`).
 //!
-//! If only the leader's disk fills up, it transfers leadership. If its space runs out before the transfer, it rejects the puts of its own clients, and the followers keep theirs queued for the next leader.
+//! If only the leader's disk fills up, it transfers leadership. If its space runs out before the
+//! transfer, it rejects the puts of its own clients, and the followers keep theirs queued for the
+//! next leader.
 //!
-//! Without a spare segment, the leader rejects puts once half of the last segment is used, and deletes once only a sixteenth is left. That last sixteenth is the *reserve*.
+//! Without a spare segment, the leader rejects puts once half of the last segment is used, and
+//! deletes once only a sixteenth is left. That last sixteenth is the *reserve*.
 //!
-//! Deletes of single keys can use up the space for deletes. The delete of a large range may then use the reserve, so that a full cluster can always be emptied.
+//! Deletes of single keys can use up the space for deletes. The delete of a large range may then
+//! use the reserve, so that a full cluster can always be emptied.
 
-use super::{CapacityMonitor, REPORT_TTL_MS, REPORT_INTERVAL_MS};
+use super::{CapacityMonitor, REPORT_INTERVAL_MS, REPORT_TTL_MS};
 use crate::raft::{LeaderHealth, Raft};
 use crate::replica::action::ReplicaEvent;
-use crate::replica::context::{ReplicaContext, LeadershipView};
+use crate::replica::context::{LeadershipView, ReplicaContext};
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::PeerTable;
 use crate::store::{Store, has_puts};
 use crate::types::{Command, CommandIter, LeaseCommand, LogSpace, NodeId};
 
-/// On a full disk, a delete may use the log's reserved space if it removes at least one in this many keys of the store. About a thousand such deletes empty any store.
+/// On a full disk, a delete may use the log's reserved space if it removes at least one in this
+/// many keys of the store. About a thousand such deletes empty any store.
 const RESERVE_SHARE: usize = 64;
 /// The largest encoded size of a delete that may use the log's reserved space.
 const RESERVE_BYTES: usize = 1 << 10;
 
-/// A view of the free log space of the members: this server's own, and what its peers have reported.
+/// A view of the free log space of the members: this server's own, and what its peers have
+/// reported.
 #[derive(Debug)]
 pub(crate) struct ClusterLogSpace<'a> {
     own: LogSpace,
@@ -45,36 +54,49 @@ impl<'a> ClusterLogSpace<'a> {
         ClusterLogSpace { own, leadership, raft, peers }
     }
 
-    /// Returns whether a write that needs the level of free space `needed` must be rejected. `pending_bytes` is the size of the uncommitted writes.
+    /// Returns whether a write that needs the level of free space `needed` must be rejected.
+    /// `pending_bytes` is the size of the uncommitted writes.
     pub(crate) fn must_reject(&self, needed: LogSpace, pending_bytes: usize) -> bool {
         match needed {
-            // A large delete may use the reserved space only while few writes are in flight. Those may delete the same keys, which would waste that space.
-            LogSpace::ReserveOnly => self.lacks(LogSpace::DeletesOnly) && pending_bytes > RESERVE_BYTES,
+            // A large delete may use the reserved space only while few writes are in flight. Those
+            // may delete the same keys, which would waste that space.
+            LogSpace::ReserveOnly => {
+                self.lacks(LogSpace::DeletesOnly) && pending_bytes > RESERVE_BYTES
+            }
             _ => self.lacks(needed),
         }
     }
 
     /// Returns whether there is less free space than `needed` in a log that a write depends on.
     ///
-    /// This server's own log always counts, because a server responds to a write when it applies it. The leader also checks a quorum of the voters. A follower also checks the leader's log, and so rejects puts once the leader has. Otherwise puts would share batches with deletes, and the leader would have to reject both.
+    /// This server's own log always counts, because a server responds to a write when it applies
+    /// it. The leader also checks a quorum of the voters. A follower also checks the leader's log,
+    /// and so rejects puts once the leader has. Otherwise puts would share batches with deletes,
+    /// and the leader would have to reject both.
     pub(crate) fn lacks(&self, needed: LogSpace) -> bool {
         self.own < needed
             || match self.leadership.is_local() {
                 true => self.quorum_lacks(needed),
-                false => self.leadership.leader.is_some_and(|leader| self.space_of(leader) < needed),
+                false => {
+                    self.leadership.leader.is_some_and(|leader| self.space_of(leader) < needed)
+                }
             }
     }
 
-    /// Returns whether full disks block a commit: every reachable majority has a voter with less free space than `needed`.
+    /// Returns whether full disks block a commit: every reachable majority has a voter with less
+    /// free space than `needed`.
     pub(crate) fn quorum_lacks(&self, needed: LogSpace) -> bool {
         let voters = &self.raft.configuration().voters;
         let is_full = |id: &NodeId| self.space_of(*id) < needed;
-        let is_disconnected = |id: &NodeId| *id != self.leadership.local && !self.peers.is_connected(*id);
+        let is_disconnected =
+            |id: &NodeId| *id != self.leadership.local && !self.peers.is_connected(*id);
         voters.iter().any(is_full)
-            && 2 * voters.iter().filter(|id| is_full(id) || is_disconnected(id)).count() >= voters.len()
+            && 2 * voters.iter().filter(|id| is_full(id) || is_disconnected(id)).count()
+                >= voters.len()
     }
 
-    /// Returns whether a reachable voter has enough free space to lead, and a majority has space for puts.
+    /// Returns whether a reachable voter has enough free space to lead, and a majority has space
+    /// for puts.
     fn has_successor(&self) -> bool {
         let may_lead =
             |id: &NodeId| self.peers.is_connected(*id) && self.space_of(*id) == LogSpace::Enough;
@@ -87,22 +109,32 @@ impl<'a> ClusterLogSpace<'a> {
 }
 
 impl CapacityMonitor {
-    /// Returns whether this server's disk has no space for puts, while other members may still accept them.
+    /// Returns whether this server's disk has no space for puts, while other members may still
+    /// accept them.
     pub(crate) fn is_only_local_disk_full(&self, cluster_space: &ClusterLogSpace<'_>) -> bool {
         cluster_space.own < LogSpace::Low
             && match cluster_space.leadership.leader {
                 Some(_) if cluster_space.leadership.is_local() => cluster_space.has_successor(),
                 Some(leader) => {
-                    cluster_space.space_of(leader) >= LogSpace::Low && !self.leader_alarms(cluster_space.leadership).disk
+                    cluster_space.space_of(leader) >= LogSpace::Low
+                        && !self.leader_alarms(cluster_space.leadership).disk
                 }
-                // Without a leader, the free space of the other members is unknown, so assume that they have some.
+                // Without a leader, the free space of the other members is unknown, so assume that
+                // they have some.
                 None => true,
             }
     }
 
-    /// Logs a change of the log's free space, and acts on a full disk. A follower reports it to the leader. A leader transfers leadership to a voter that has space.
-    pub(crate) fn report_space<R>(&mut self, log_space: LogSpace, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
-        // Report to a new leader at once, because it needs the reports before it can choose a successor.
+    /// Logs a change of the log's free space, and acts on a full disk. A follower reports it to the
+    /// leader. A leader transfers leadership to a voter that has space.
+    pub(crate) fn report_space<R>(
+        &mut self,
+        log_space: LogSpace,
+        cx: &mut ReplicaContext<'_, R>,
+        now_ms: u64,
+    ) {
+        // Report to a new leader at once, because it needs the reports before it can choose a
+        // successor.
         let is_new_leader_uninformed = !cx.leadership.is_local()
             && self.report_space_at_ms <= cx.leadership.since_ms + REPORT_INTERVAL_MS;
         if std::mem::replace(&mut self.logged_space, log_space) != log_space {
@@ -112,7 +144,8 @@ impl CapacityMonitor {
         }
 
         self.report_space_at_ms = now_ms + REPORT_INTERVAL_MS;
-        // A new leader has no reports yet, so it transfers leadership only if it has no space for puts at all. Otherwise equally full members would pass the leadership around.
+        // A new leader has no reports yet, so it transfers leadership only if it has no space for
+        // puts at all. Otherwise equally full members would pass the leadership around.
         let has_reports = now_ms >= cx.leadership.since_ms + 2 * REPORT_INTERVAL_MS;
         let wanted = if has_reports { LogSpace::Enough } else { LogSpace::Low };
         match cx.leadership.leader {
@@ -120,7 +153,8 @@ impl CapacityMonitor {
                 cx.output.send(leader, PeerMessage::LogSpace(log_space));
             }
             Some(_) if cx.leadership.is_local() && log_space < wanted => {
-                // This fails during another transfer, or if no other voter has space. The next report tries again.
+                // This fails during another transfer, or if no other voter has space. The next
+                // report tries again.
                 let _ = cx.raft.transfer_leadership(None, LeaderHealth::SlowDisk, now_ms);
             }
             Some(_) | None => {}
@@ -128,8 +162,14 @@ impl CapacityMonitor {
     }
 }
 
-/// Records that the log of a peer is short of space. The record expires unless the peer repeats its report.
-pub(crate) fn log_space_received(peers: &mut PeerTable, from: NodeId, log_space: LogSpace, now_ms: u64) {
+/// Records that the log of a peer is short of space. The record expires unless the peer repeats its
+/// report.
+pub(crate) fn log_space_received(
+    peers: &mut PeerTable,
+    from: NodeId,
+    log_space: LogSpace,
+    now_ms: u64,
+) {
     peers.set_log_space(from, log_space, now_ms + REPORT_TTL_MS);
 }
 
@@ -140,7 +180,8 @@ pub(crate) fn adds_values(command: &Command) -> bool {
         Command::AsUser(_, command) => adds_values(command),
         Command::Set { .. } | Command::SetAsUser { .. } | Command::Upgrade(_) => true,
         Command::Lease(LeaseCommand::Grant { .. }) | Command::Claim(_) => true,
-        // These commands must pass on a full store, so that an operator can still log in, revoke a permission, or set a quota.
+        // These commands must pass on a full store, so that an operator can still log in, revoke a
+        // permission, or set a quota.
         Command::Compact(_) | Command::Lease(_) | Command::Auth(_) | Command::Withdraw(_) => false,
         Command::Quota(_) | Command::Delete { .. } | Command::Batch(_) => false,
     }

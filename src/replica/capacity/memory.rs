@@ -1,6 +1,7 @@
 //! Keeps the memory of the process within its limit.
 //!
-//! The used memory is that of the store and the log, plus the rest of the resident memory at the driver's last measurement. As it grows, a member takes these steps:
+//! The used memory is that of the store and the log, plus the rest of the resident memory at the
+//! driver's last measurement. As it grows, a member takes these steps:
 //!
 //! | share of the limit | step |
 //! |---|---|
@@ -10,13 +11,22 @@
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
 //! | 9/8, exceeded | accepts and applies no entries until its snapshot is written |
 //!
-//! A follower at the last step falls behind, and catches up after its snapshot (`node/put_backpressure.rs`). Waiting puts fail once the memory has been full for two seconds with nothing being freed.
+//! A follower at the last step falls behind, and catches up after its snapshot
+//! (`node/put_backpressure.rs`). Waiting puts fail once the memory has been full for two seconds
+//! with nothing being freed.
 //!
-//! Keys may take 7/8 of the limit. The history is compacted to make space for them and for running snapshots and backups, down to 1/32 of the limit (`upkeep`). An operator can limit the keys further (`quota`).
+//! Keys may take 7/8 of the limit. The history is compacted to make space for them and for running
+//! snapshots and backups, down to 1/32 of the limit (`upkeep`). An operator can limit the keys
+//! further (`quota`).
 //!
-//! A delete needs memory for its tombstone until it is compacted, and for a tiny value that is more than it frees. So the memory for a delete of all keys counts as used, as far as it exceeds 1/8 of the limit. Otherwise the delete that should relieve a full store could get the process killed.
+//! A delete needs memory for its tombstone until it is compacted, and for a tiny value that is more
+//! than it frees. So the memory for a delete of all keys counts as used, as far as it exceeds 1/8
+//! of the limit. Otherwise the delete that should relieve a full store could get the process
+//! killed.
 //!
-//! A limit under 256 MiB would leave little space for keys beside the program itself, so the driver charges at most 1/8 of the limit for [`BASE_BYTES`]. The process can then exceed its limit by up to 32 MiB before puts wait: with a limit of 128 MiB, they wait at 144 MiB.
+//! A limit under 256 MiB would leave little space for keys beside the program itself, so the driver
+//! charges at most 1/8 of the limit for [`BASE_BYTES`]. The process can then exceed its limit by up
+//! to 32 MiB before puts wait: with a limit of 128 MiB, they wait at 144 MiB.
 //!
 //! Far from the limit, the store is defragmented once its gaps exceed the remaining data by 32 MiB.
 
@@ -25,11 +35,14 @@ use crate::raft::Raft;
 use crate::replica::peers::PeerTable;
 use crate::store::{ReaderKind, Store};
 
-/// The most bytes of memory that one byte of a write needs once it is applied. Tiny keys reach this factor.
+/// The most bytes of memory that one byte of a write needs once it is applied. Tiny keys reach this
+/// factor.
 const WRITE_AMPLIFICATION: usize = 8;
-/// All history is compacted once the memory has been full for this long with nothing being freed. The delay lets a burst of calls release its buffers first.
+/// All history is compacted once the memory has been full for this long with nothing being freed.
+/// The delay lets a burst of calls release its buffers first.
 const LAST_RESORT_MS: u64 = 500;
-/// Puts fail instead of waiting once the memory has been full for this long with nothing being freed.
+/// Puts fail instead of waiting once the memory has been full for this long with nothing being
+/// freed.
 const EXHAUSTED_MS: u64 = 2_000;
 /// The memory of a busy server without any key.
 pub(crate) const BASE_BYTES: usize = 32 << 20;
@@ -66,7 +79,10 @@ impl MemoryUsage {
         self.own_bytes
     }
 
-    /// Returns the size with which pending writes count against the free memory. The writes have `len_bytes`, and may copy `copied_bytes` from existing values. The result is later multiplied by `WRITE_AMPLIFICATION`, which overestimates a copy, so only a part of the copied bytes counts.
+    /// Returns the size with which pending writes count against the free memory. The writes have
+    /// `len_bytes`, and may copy `copied_bytes` from existing values. The result is later
+    /// multiplied by `WRITE_AMPLIFICATION`, which overestimates a copy, so only a part of the
+    /// copied bytes counts.
     pub(crate) fn pending_bytes(len_bytes: usize, copied_bytes: usize) -> usize {
         len_bytes + copied_bytes / (WRITE_AMPLIFICATION / 2)
     }
@@ -94,8 +110,12 @@ impl MemoryState {
     }
 
     /// Returns the memory that counts against the limit.
-    fn used_bytes(&self, MemoryUsage { own_bytes, delete_bytes, is_loading }: MemoryUsage) -> usize {
-        // A nearly empty store must accept puts, because deletes cannot free any more. So the rest of the process does not count then.
+    fn used_bytes(
+        &self,
+        MemoryUsage { own_bytes, delete_bytes, is_loading }: MemoryUsage,
+    ) -> usize {
+        // A nearly empty store must accept puts, because deletes cannot free any more. So the rest
+        // of the process does not count then.
         let is_small = own_bytes < self.sixteenths(1) && !is_loading;
         own_bytes + self.reserved_bytes(delete_bytes) + if is_small { 0 } else { self.other_bytes }
     }
@@ -105,12 +125,14 @@ impl MemoryState {
         store.present_bytes() + self.reserved_bytes(store.delete_all_bytes())
     }
 
-    /// Returns the memory to reserve for a delete that needs `delete_bytes`, so that the delete cannot take the process above 9/8 of the limit.
+    /// Returns the memory to reserve for a delete that needs `delete_bytes`, so that the delete
+    /// cannot take the process above 9/8 of the limit.
     fn reserved_bytes(&self, delete_bytes: usize) -> usize {
         delete_bytes.saturating_sub(self.sixteenths(2))
     }
 
-    /// Returns the memory above which the pressure is [`MemoryPressure::NearLimit`]. The keys may take this much.
+    /// Returns the memory above which the pressure is [`MemoryPressure::NearLimit`]. The keys may
+    /// take this much.
     fn near_limit_bytes(&self) -> usize {
         self.sixteenths(14)
     }
@@ -137,7 +159,8 @@ impl CapacityMonitor {
         usage.own_bytes + self.memory.other_bytes
     }
 
-    /// Returns the used memory that no compaction can free. Puts are rejected permanently only when this exceeds 7/8 of the limit, so a warning at a lower share always comes first.
+    /// Returns the used memory that no compaction can free. Puts are rejected permanently only when
+    /// this exceeds 7/8 of the limit, so a warning at a lower share always comes first.
     pub(crate) fn occupied_bytes(&self, store: &Store, usage: MemoryUsage) -> usize {
         self.memory.used_bytes(usage).saturating_sub(store.readable_history_bytes())
     }
@@ -157,13 +180,14 @@ impl CapacityMonitor {
             || self.memory.stuck_ms >= EXHAUSTED_MS
     }
 
-    /// Returns whether over 3/4 of the limit is [occupied](CapacityMonitor::occupied_bytes). That includes the program and its
-    /// buffers, which can take most of a small limit.
+    /// Returns whether over 3/4 of the limit is [occupied](CapacityMonitor::occupied_bytes). That
+    /// includes the program and its buffers, which can take most of a small limit.
     pub(crate) fn is_nearly_exhausted(&self, store: &Store, usage: MemoryUsage) -> bool {
         self.occupied_bytes(store, usage) > self.memory.sixteenths(12)
     }
 
-    /// Returns whether there is no memory for another put right now. `pending_bytes` is the [size](MemoryUsage::pending_bytes) of the writes that are admitted but not yet applied.
+    /// Returns whether there is no memory for another put right now. `pending_bytes` is the
+    /// [size](MemoryUsage::pending_bytes) of the writes that are admitted but not yet applied.
     pub(crate) fn lacks_memory(
         &self,
         store: &Store,
@@ -178,7 +202,8 @@ impl CapacityMonitor {
             || pending_bytes > free_bytes / WRITE_AMPLIFICATION
     }
 
-    /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the process above 9/8 of the limit.
+    /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the
+    /// process above 9/8 of the limit.
     pub(crate) fn has_memory_for(&self, bytes: usize, usage: MemoryUsage) -> bool {
         self.memory.used_bytes(usage).saturating_add(bytes) <= self.memory.exceeded_bytes()
     }
@@ -190,13 +215,16 @@ impl CapacityMonitor {
             return 0;
         }
 
-        // Buffers are short-lived, so memory outside the store counts with at most 1/8 of the limit. Otherwise a burst of calls would compact much history.
+        // Buffers are short-lived, so memory outside the store counts with at most 1/8 of the
+        // limit. Otherwise a burst of calls would compact much history.
         let taken_bytes = memory.key_bytes(store) + memory.other_bytes.min(memory.sixteenths(2));
         let taken_bytes = taken_bytes + memory.pinned_bytes.saturating_sub(memory.sixteenths(1));
         memory.near_limit_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
     }
 
-    /// Records the most memory that snapshots and backups pin, on this server or any peer. Returns this server's own amount, rounded down to 1/64 of the limit so that small changes cause no message to the peers.
+    /// Records the most memory that snapshots and backups pin, on this server or any peer. Returns
+    /// this server's own amount, rounded down to 1/64 of the limit so that small changes cause no
+    /// message to the peers.
     pub(crate) fn update_pinned_bytes(&mut self, store: &Store, peers: &PeerTable) -> u64 {
         let reported = peers.connected().filter_map(|id| peers.info_of(id));
         let own_bytes = store.pinned_bytes();
@@ -208,7 +236,8 @@ impl CapacityMonitor {
         (own_bytes / step_bytes * step_bytes) as u64
     }
 
-    /// Frees memory by the steps that need no entry in the log. Returns whether the caller must start a defragmentation of the store, which is never the case while `is_trimming`.
+    /// Frees memory by the steps that need no entry in the log. Returns whether the caller must
+    /// start a defragmentation of the store, which is never the case while `is_trimming`.
     pub(crate) fn relieve_memory(
         &mut self,
         store: &mut Store,
@@ -224,7 +253,8 @@ impl CapacityMonitor {
         }
         memory.stuck_ms = now_ms.saturating_sub(memory.relieved_at_ms);
 
-        // End slow reads and backups that pin history first, before all history is compacted for all clients.
+        // End slow reads and backups that pin history first, before all history is compacted for
+        // all clients.
         if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == MemoryPressure::Exceeded {
             store.cancel_views(ReaderKind::Backup, memory.sixteenths(1) / 8);
         }

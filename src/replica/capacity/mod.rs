@@ -1,18 +1,22 @@
-//! Decides whether the memory, the quota and the disks have capacity for puts, and raises alarms if not.
+//! Decides whether the memory, the quota and the disks have capacity for puts, and raises alarms if
+//! not.
 //!
-//! The leader sends its alarms to the followers, so that every member reports them. An alarm clears automatically when its cause is gone.
+//! The leader sends its alarms to the followers, so that every member reports them. An alarm clears
+//! automatically when its cause is gone.
 
+mod log_space;
 mod memory;
 mod quota;
-mod log_space;
 
+pub(crate) use log_space::{
+    ClusterLogSpace, adds_values, log_space_received, needed_space, needed_space_of_batch,
+};
 pub(crate) use memory::{BASE_BYTES, MemoryPressure, MemoryUsage};
 pub(crate) use quota::{batch_grows_store, grows_store};
-pub(crate) use log_space::{ClusterLogSpace, adds_values, needed_space, needed_space_of_batch, log_space_received};
 
 use super::action::ReplicaEvent;
 use super::config::ReplicaConfig;
-use super::context::{ReplicaContext, LeadershipView};
+use super::context::{LeadershipView, ReplicaContext};
 use super::message::PeerMessage;
 use super::status::CapacityAlarms;
 use crate::store::Store;
@@ -39,7 +43,8 @@ pub(crate) struct CapacityMonitor {
     rejection: MemoryRejection,
 }
 
-/// The last time that the leader rejected a forwarded batch of this follower with `MemoryFull`. The leader uses that failure both for full memory and for an exceeded quota.
+/// The last time that the leader rejected a forwarded batch of this follower with `MemoryFull`. The
+/// leader uses that failure both for full memory and for an exceeded quota.
 #[derive(Clone, Copy, Debug, Default)]
 struct MemoryRejection {
     /// This follower forwards no writes of the rejected kind until this time.
@@ -63,7 +68,11 @@ impl CapacityMonitor {
     }
 
     /// Returns the reasons why this member rejects puts.
-    pub(crate) fn alarms(&self, store: &Store, cluster_space: &ClusterLogSpace<'_>) -> CapacityAlarms {
+    pub(crate) fn alarms(
+        &self,
+        store: &Store,
+        cluster_space: &ClusterLogSpace<'_>,
+    ) -> CapacityAlarms {
         let leader = self.leader_alarms(cluster_space.leadership);
         let quota = leader.quota || self.exceeds_quota(store, 0);
         CapacityAlarms {
@@ -88,7 +97,8 @@ impl CapacityMonitor {
         self.rejection = MemoryRejection { until_ms, has_growth };
     }
 
-    /// Returns whether the leader's last rejection was caused by its quota rather than by its memory. The quota alarm may arrive after the rejection, so this is evaluated on each use.
+    /// Returns whether the leader's last rejection was caused by its quota rather than by its
+    /// memory. The quota alarm may arrive after the rejection, so this is evaluated on each use.
     fn is_rejected_by_quota(&self) -> bool {
         self.rejection.has_growth && self.received_alarms.is_some_and(|(alarms, _)| alarms.quota)
     }
@@ -98,7 +108,8 @@ impl CapacityMonitor {
         self.received_alarms = Some((alarms, now_ms + REPORT_TTL_MS));
     }
 
-    /// Logs a change of the alarms. The leader also sends them to the followers, and repeats them while any is raised. `log_space` is the free space of this server's log.
+    /// Logs a change of the alarms. The leader also sends them to the followers, and repeats them
+    /// while any is raised. `log_space` is the free space of this server's log.
     pub(crate) fn report_alarms<R>(
         &mut self,
         store: &Store,
@@ -111,13 +122,17 @@ impl CapacityMonitor {
         let alarms = self.alarms(store, &cluster_space);
 
         if std::mem::replace(&mut self.logged_alarms, alarms) != alarms {
-            cx.output.event(ReplicaEvent::Alarms { alarms, max_memory_bytes: cx.config.max_memory_bytes });
+            cx.output.event(ReplicaEvent::Alarms {
+                alarms,
+                max_memory_bytes: cx.config.max_memory_bytes,
+            });
         } else if !alarms.any() || now_ms < self.report_alarms_at_ms {
             return;
         }
 
         self.report_alarms_at_ms = now_ms + REPORT_INTERVAL_MS;
-        // If only the leader's disk is full, the leader is about to transfer leadership. It sends no alarm, because the followers would keep that beyond its term.
+        // If only the leader's disk is full, the leader is about to transfer leadership. It sends
+        // no alarm, because the followers would keep that beyond its term.
         if cx.leadership.is_local() && !self.is_only_local_disk_full(&cluster_space) {
             for to in cx.peers.connected() {
                 cx.output.send(to, PeerMessage::Alarms(alarms));

@@ -6,11 +6,15 @@
 //!      +───────────> Enforced <────────────+  or the leader enforces its own
 //! ```
 //!
-//! A store may be far above a newly set quota, or above the quota of the server that restores it. The quota is therefore enforced only once the store has been within it. The driver persists that state across restarts.
+//! A store may be far above a newly set quota, or above the quota of the server that restores it.
+//! The quota is therefore enforced only once the store has been within it. The driver persists that
+//! state across restarts.
 //!
-//! Like the memory limit, the quota only rejects writes before they are proposed, and it raises the same alarm. So members with different quotas still apply the same log in the same way.
+//! Like the memory limit, the quota only rejects writes before they are proposed, and it raises the
+//! same alarm. So members with different quotas still apply the same log in the same way.
 //!
-//! Unlike the memory limit, the quota allows a put that does not enlarge its key, so that an application can still switch a flag. Such a put adds only history, which has its own limits.
+//! Unlike the memory limit, the quota allows a put that does not enlarge its key, so that an
+//! application can still switch a flag. Such a put adds only history, which has its own limits.
 
 use bytes::Bytes;
 
@@ -48,20 +52,25 @@ impl CapacityMonitor {
         })
     }
 
-    /// Returns whether writes that enlarge the store are rejected, by this member's quota or by the leader's.
+    /// Returns whether writes that enlarge the store are rejected, by this member's quota or by the
+    /// leader's.
     pub(crate) fn lacks_quota(&self, store: &Store, now_ms: u64) -> bool {
-        self.exceeds_quota(store, 0) || now_ms < self.rejection.until_ms && self.is_rejected_by_quota()
+        self.exceeds_quota(store, 0)
+            || now_ms < self.rejection.until_ms && self.is_rejected_by_quota()
     }
 
-    /// Returns whether the store is within the quota, but the writes in flight might take it above. New puts then wait until those writes are applied.
+    /// Returns whether the store is within the quota, but the writes in flight might take it above.
+    /// New puts then wait until those writes are applied.
     pub(crate) fn nears_quota(&self, store: &Store, pending_bytes: usize) -> bool {
         self.exceeds_quota(store, pending_bytes) && !self.exceeds_quota(store, 0)
     }
 
-    /// Enforces the quota if the store is within it, and otherwise waives it for now. The store must have caught up, and must be between two entries.
+    /// Enforces the quota if the store is within it, and otherwise waives it for now. The store
+    /// must have caught up, and must be between two entries.
     pub(crate) fn check_quota(&mut self, store: &Store, leadership: &LeadershipView) {
         let SizeQuota { bytes: Some(quota_bytes), state } = self.quota else { return };
-        // A member that joins a cluster which is already over its quota never sees the store within the quota, so it follows the leader's alarm.
+        // A member that joins a cluster which is already over its quota never sees the store within
+        // the quota, so it follows the leader's alarm.
         let is_enforced = state == QuotaState::Enforced
             || store.payload_bytes() <= quota_bytes
             || self.leader_alarms(leadership).quota;
@@ -84,7 +93,8 @@ pub(crate) fn grows_store(store: &Store, command: &Command) -> bool {
     }
 }
 
-/// Returns whether any command of an encoded batch [enlarges the store](grows_store). A command that does not decode counts as one that does.
+/// Returns whether any command of an encoded batch [enlarges the store](grows_store). A command
+/// that does not decode counts as one that does.
 pub(crate) fn batch_grows_store(store: &Store, commands: &Bytes) -> bool {
     CommandIter::decode(commands.clone())
         .any(|command| command.ok().is_none_or(|decoded| grows_store(store, &decoded)))

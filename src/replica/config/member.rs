@@ -1,4 +1,5 @@
-//! The operator's settings that a replica uses unchanged. To add a setting, add a field here and a row to the table of settings (`cli/config/table.rs`).
+//! The operator's settings that a replica uses unchanged. To add a setting, add a field here and a
+//! row to the table of settings (`cli/config/table.rs`).
 
 use super::MembershipPolicy;
 use crate::replica::advice::FlagNames;
@@ -10,7 +11,8 @@ pub enum InitialState {
     New,
     /// The operator has stated that the cluster already exists.
     Existing,
-    /// The flags give neither a state nor a member list. Either the server is a new single-member cluster, or a deployment tool has dropped those flags.
+    /// The flags give neither a state nor a member list. Either the server is a new single-member
+    /// cluster, or a deployment tool has dropped those flags.
     Omitted,
 }
 
@@ -23,7 +25,8 @@ pub struct HistoryPolicy {
     pub revisions: Option<u64>,
     /// This much history is kept regardless of its age.
     pub min_bytes: usize,
-    /// The size up to which the history may grow beyond a quarter of the memory limit, while the keys leave that memory free.
+    /// The size up to which the history may grow beyond a quarter of the memory limit, while the
+    /// keys leave that memory free.
     pub spare_bytes: usize,
 }
 
@@ -32,41 +35,51 @@ pub struct HistoryPolicy {
 pub struct MemberSettings {
     /// The human-readable name of the server. Its identity is the node id in its data directory.
     pub node_name: String,
-    /// A server without data ignores servers that have another cluster name. An empty name matches any.
+    /// A server without data ignores servers that have another cluster name. An empty name matches
+    /// any.
     pub cluster_name: String,
     /// The address that clients are told to dial.
     pub advertise_rpc_addr: String,
     /// The gossip addresses (`host:port`) of members to join through. May include this server.
     pub start_join_addrs: Vec<String>,
-    /// If set, a new member keeps its files in `member/mokv` below its data directory. Only etcd's flags set it.
+    /// If set, a new member keeps its files in `member/mokv` below its data directory. Only etcd's
+    /// flags set it.
     pub has_data_in_member: bool,
-    /// If set, the server bootstraps a cluster once every seed has responded that it has none, unless the data directory has belonged to a cluster before.
+    /// If set, the server bootstraps a cluster once every seed has responded that it has none,
+    /// unless the data directory has belonged to a cluster before.
     pub bootstrap: bool,
-    /// etcd's `--initial-cluster-state`. `None` under mökv's own flags, or if only the members are listed.
+    /// etcd's `--initial-cluster-state`. `None` under mökv's own flags, or if only the members are
+    /// listed.
     pub initial_state: Option<InitialState>,
-    /// Like `bootstrap`, but this many servers with the same setting, including this one, bootstrap together. 0 disables it.
+    /// Like `bootstrap`, but this many servers with the same setting, including this one, bootstrap
+    /// together. 0 disables it.
     pub bootstrap_expect: usize,
     /// Overrides `bootstrap_expect` for a restored server. 0 means no override.
     pub restore_expect: usize,
-    /// If set, the server does not rejoin its cluster after `MemberRemove`. Only etcd's flags set it.
+    /// If set, the server does not rejoin its cluster after `MemberRemove`. Only etcd's flags set
+    /// it.
     pub is_managed: bool,
     /// Creates a new cluster from this member's data, without the other members.
     pub force_new_cluster: bool,
-    /// The flag names to use in advice. They are etcd's if the server was started with etcd's flags.
+    /// The flag names to use in advice. They are etcd's if the server was started with etcd's
+    /// flags.
     pub flag_names: FlagNames,
     /// If set, the server replicates all data and serves clients, but does not vote.
     pub non_voter: bool,
     /// Leadership moves to the healthy voter with the highest of these numbers.
     pub leader_priority: usize,
-    /// The time for which a server with corrupt data waits for a leader, in milliseconds; 0 disables
-    /// healing.
+    /// The time for which a server with corrupt data waits for a leader, in milliseconds; 0
+    /// disables healing.
     pub heal_timeout_ms: u64,
-    /// The interval at which files are verified and stores are compared, in milliseconds; 0 disables
-    /// the periodic checks.
+    /// The interval at which files are verified and stores are compared, in milliseconds; 0
+    /// disables the periodic checks.
     pub corrupt_check_ms: u64,
-    /// The time for which all members must run this release before the leader finalizes the upgrade, in milliseconds. A rollback is impossible afterwards. `None` leaves finalization to an operator.
+    /// The time for which all members must run this release before the leader finalizes the
+    /// upgrade, in milliseconds. A rollback is impossible afterwards. `None` leaves finalization to
+    /// an operator.
     pub finish_upgrade_after_ms: Option<u64>,
-    /// The total size of the current keys and values above which puts are rejected; 0 means no limit.
+    /// The total size of the current keys and values above which puts are rejected; 0 means no
+    /// limit.
     pub quota_bytes: usize,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
     /// Without it, `retention` decides.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::wait_reason::ClusterWaitReason;
 use crate::store::SUMMARY_RANGES;
-use crate::types::{ClusterId, Configuration, StoreFormat, PeerInfo, MemberEntry};
+use crate::types::{ClusterId, Configuration, MemberEntry, PeerInfo, StoreFormat};
 use crate::{gossip, raft};
 pub use member::{HistoryPolicy, InitialState, MemberSettings};
 
@@ -17,28 +17,35 @@ pub enum BootstrapPolicy {
     Never,
     /// The server bootstraps a cluster alone, once all its seeds have responded.
     Alone,
-    /// This many servers, including this one, bootstrap a cluster together. A restored server needs only a majority of them.
+    /// This many servers, including this one, bootstrap a cluster together. A restored server needs
+    /// only a majority of them.
     Together(usize),
-    /// This server and its seeds are this many servers, and a majority of them bootstraps a cluster.
+    /// This server and its seeds are this many servers, and a majority of them bootstraps a
+    /// cluster.
     Majority(usize),
 }
 
-/// The most members of a cluster, including learners and members that were added but have not started.
+/// The most members of a cluster, including learners and members that were added but have not
+/// started.
 pub const MAX_MEMBERS: usize = 32;
 
-/// The largest window of writes in flight. It sustains 4 MB/s over the slowest supported disks and links. A low-latency path is limited to half of it.
+/// The largest window of writes in flight. It sustains 4 MB/s over the slowest supported disks and
+/// links. A low-latency path is limited to half of it.
 pub const MAX_WINDOW_BYTES: usize = 8 << 20;
 
 /// The rules for adding, removing and moving members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MembershipPolicy {
-    /// The leader removes a member that gossip reports as dead and that has not contacted the leader for this long. With 0, a dead member is never removed, and keeps its vote.
+    /// The leader removes a member that gossip reports as dead and that has not contacted the
+    /// leader for this long. With 0, a dead member is never removed, and keeps its vote.
     pub dead_server_timeout_ms: u64,
     /// Without force, a voter is removed only if at least this many remain.
     pub min_voters: usize,
-    /// If set, a member that starts at an address which is not in its log does not contact the other members on its own, because its data directory may be a copy.
+    /// If set, a member that starts at an address which is not in its log does not contact the
+    /// other members on its own, because its data directory may be a copy.
     pub confirm_moves: bool,
-    /// If set, an empty server joins only a cluster that expects it, or whose voters are among its seeds.
+    /// If set, an empty server joins only a cluster that expects it, or whose voters are among its
+    /// seeds.
     pub confirm_joins: bool,
     /// The leader admits servers that it does not expect, even while access control is on.
     pub open_joins: bool,
@@ -57,7 +64,8 @@ impl Default for MembershipPolicy {
 }
 
 impl MembershipPolicy {
-    /// Returns whether a member gossips a new address that is not in the log yet, and that `confirm_moves` requires to be confirmed.
+    /// Returns whether a member gossips a new address that is not in the log yet, and that
+    /// `confirm_moves` requires to be confirmed.
     pub(crate) fn is_moving(&self, member: &gossip::GossipMember, logged: &Configuration) -> bool {
         self.confirm_moves && logged.is_member_at_other_addr(member.id, &member.peer_addr)
     }
@@ -69,30 +77,38 @@ pub enum AddressLocality {
     /// The address belongs to the machine.
     #[default]
     Local,
-    /// The host name does not resolve, or resolves only to Debian's placeholder address, which a clone of the machine has too.
+    /// The host name does not resolve, or resolves only to Debian's placeholder address, which a
+    /// clone of the machine has too.
     Unknown,
-    /// The operator has configured an address of another machine. Either the server is behind NAT, or the setting is outdated.
+    /// The operator has configured an address of another machine. Either the server is behind NAT,
+    /// or the setting is outdated.
     Foreign,
-    /// The address belongs to another machine, and comes only from the data directory, not from the settings. The directory may be a copy.
+    /// The address belongs to another machine, and comes only from the data directory, not from the
+    /// settings. The directory may be a copy.
     StoredForeign,
 }
 
-/// Says whether the data directory may be a copy of a running member's, as decided at startup. `lifecycle/startup/copy_status.rs` has the rules.
+/// Says whether the data directory may be a copy of a running member's, as decided at startup.
+/// `lifecycle/startup/copy_status.rs` has the rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CopyStatus {
     /// Nothing suggests a copy.
     #[default]
     InPlace,
-    /// The server has the address in its log and no seeds, but that address is not known to belong to its machine. Either it is behind NAT, or it is a copy that has the settings of the original.
+    /// The server has the address in its log and no seeds, but that address is not known to belong
+    /// to its machine. Either it is behind NAT, or it is a copy that has the settings of the
+    /// original.
     Unproven,
     /// The server has another address or machine than its log records. It was moved or copied.
     Moved,
-    /// Like `Moved`, but `confirm-moves` is off, so the directory is assumed to be moved and not copied.
+    /// Like `Moved`, but `confirm-moves` is off, so the directory is assumed to be moved and not
+    /// copied.
     Accepted,
 }
 
 impl CopyStatus {
-    /// Returns whether the data directory may be a copy. If so, the server must not dial the members in its log.
+    /// Returns whether the data directory may be a copy. If so, the server must not dial the
+    /// members in its log.
     pub(crate) fn may_be_copy(self) -> bool {
         matches!(self, CopyStatus::Unproven | CopyStatus::Moved)
     }
@@ -121,9 +137,11 @@ pub struct ReplicaConfig {
     pub fresh_cluster: ClusterId,
     /// The memory limit of the process, at which puts are rejected.
     pub max_memory_bytes: usize,
-    /// The seed of the store's hash table. While it is secret, clients cannot cause hash collisions.
+    /// The seed of the store's hash table. While it is secret, clients cannot cause hash
+    /// collisions.
     pub hash_seed: u64,
-    /// If set, the store collects its [changes](crate::store::PublishedChanges), from which the worker shards update their copies of the keys.
+    /// If set, the store collects its [changes](crate::store::PublishedChanges), from which the
+    /// worker shards update their copies of the keys.
     pub publishes_changes: bool,
 }
 
@@ -134,36 +152,44 @@ pub struct StartFacts {
     pub address_locality: AddressLocality,
     /// Says whether the data directory may be a copy.
     pub copy_status: CopyStatus,
-    /// The reason why this data directory must not bootstrap an empty cluster, regardless of the settings.
+    /// The reason why this data directory must not bootstrap an empty cluster, regardless of the
+    /// settings.
     pub bootstrap_ban: Option<ClusterWaitReason>,
     /// Set if this process has restarted to rejoin a cluster that removed it for being unreachable.
     pub rejoins: Option<RejoinPlan>,
-    /// Set if the data directory holds the quarantined corrupt files of an earlier server. They stay until [`Healed`](super::ReplicaAction::Healed).
+    /// Set if the data directory holds the quarantined corrupt files of an earlier server. They
+    /// stay until [`Healed`](super::ReplicaAction::Healed).
     pub is_healing: bool,
     /// Set if the data was restored from a backup, and belongs to no cluster yet.
     pub restored: Option<RestoreRecord>,
-    /// Set if an earlier process has enforced `quota-bytes`. The quota then applies even if the store is above it.
+    /// Set if an earlier process has enforced `quota-bytes`. The quota then applies even if the
+    /// store is above it.
     pub was_quota_enforced: bool,
 }
 
-/// The internal limits of a replica. They are constant in production. The simulator changes them, so that a short run reaches the limits and mixes releases.
+/// The internal limits of a replica. They are constant in production. The simulator changes them,
+/// so that a short run reaches the limits and mixes releases.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaTuning {
     /// The rules for taking snapshots.
     pub snapshots: SnapshotPolicy,
-    /// The most bytes of uncommitted writes that one write queue of the service may have in the replica.
+    /// The most bytes of uncommitted writes that one write queue of the service may have in the
+    /// replica.
     pub max_share_bytes: usize,
-    /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond. At least 1.
+    /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond.
+    /// At least 1.
     pub apply_work: u64,
     /// The least number of compacted versions that the store frees in one trim step.
     pub trim_steps: usize,
     /// The most key ranges in the store's summary of compacted deletes.
     pub summary_ranges: usize,
-    /// The sequence number of this server's release, by which peers detect a release that is too old.
+    /// The sequence number of this server's release, by which peers detect a release that is too
+    /// old.
     pub generation: u32,
     /// The latest data format that this server supports.
     pub latest_format: StoreFormat,
-    /// Publishes internal steps as [`CallTrace`](super::ReplicaAction::Trace), for the simulator's invariants.
+    /// Publishes internal steps as [`CallTrace`](super::ReplicaAction::Trace), for the simulator's
+    /// invariants.
     pub traces: bool,
 }
 
@@ -172,7 +198,8 @@ impl Default for ReplicaTuning {
         ReplicaTuning {
             snapshots: SnapshotPolicy::default(),
             max_share_bytes: MAX_WINDOW_BYTES,
-            // This much apply work takes a few milliseconds, and a trim step a fraction of a millisecond.
+            // This much apply work takes a few milliseconds, and a trim step a fraction of a
+            // millisecond.
             apply_work: 4 << 10,
             trim_steps: 128,
             summary_ranges: SUMMARY_RANGES,
@@ -184,14 +211,17 @@ impl Default for ReplicaTuning {
 }
 
 impl ReplicaConfig {
-    /// Returns the cluster that the server had entered before this start. Returns `None` for restored data, which belongs to no cluster yet.
+    /// Returns the cluster that the server had entered before this start. Returns `None` for
+    /// restored data, which belongs to no cluster yet.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.gossip.identity.cluster.filter(|_| self.start.restored.is_none())
     }
 
-    /// Returns the gossip configuration. A server that must not bootstrap an empty cluster is hidden from servers without a cluster, so that they cannot count it as an initial member.
+    /// Returns the gossip configuration. A server that must not bootstrap an empty cluster is
+    /// hidden from servers without a cluster, so that they cannot count it as an initial member.
     pub(crate) fn to_gossip(&self) -> gossip::Config {
-        let identity = gossip::GossipIdentity { cluster: self.cluster(), ..self.gossip.identity.clone() };
+        let identity =
+            gossip::GossipIdentity { cluster: self.cluster(), ..self.gossip.identity.clone() };
         let is_hidden = self.start.bootstrap_ban.is_some() || self.start.restored.is_some();
         gossip::Config { identity, is_hidden, ..self.gossip.clone() }
     }
@@ -209,7 +239,8 @@ impl ReplicaConfig {
         }
     }
 
-    /// Returns whether `force-new-cluster` is set but ignored, because it has already been applied or rejected.
+    /// Returns whether `force-new-cluster` is set but ignored, because it has already been applied
+    /// or rejected.
     pub(crate) fn is_force_already_used(&self) -> bool {
         self.settings.force_new_cluster
             && !self.start.restored.as_ref().is_some_and(|copy| copy.is_forced)
@@ -230,12 +261,14 @@ impl ReplicaConfig {
         }
     }
 
-    /// Returns the total size of the current keys and values above which puts are rejected, or `None` without a quota.
+    /// Returns the total size of the current keys and values above which puts are rejected, or
+    /// `None` without a quota.
     pub(crate) fn quota_bytes(&self) -> Option<usize> {
         Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0)
     }
 
-    /// Returns the history retention policy. If `history-bytes` is set, history is kept by size only, not by age.
+    /// Returns the history retention policy. If `history-bytes` is set, history is kept by size
+    /// only, not by age.
     pub(crate) fn history(&self) -> HistoryPolicy {
         let MemberSettings { history_bytes, retention, .. } = self.settings;
         let (min_bytes, ms) =
@@ -244,7 +277,8 @@ impl ReplicaConfig {
         HistoryPolicy { ms, min_bytes, ..retention }
     }
 
-    /// Returns whether a periodic corruption check that last began at `began_ms` is due. An interval of 0 disables the checks.
+    /// Returns whether a periodic corruption check that last began at `began_ms` is due. An
+    /// interval of 0 disables the checks.
     pub(super) fn is_check_due(&self, began_ms: u64, now_ms: u64) -> bool {
         let interval_ms = self.settings.corrupt_check_ms;
         interval_ms > 0 && now_ms.saturating_sub(began_ms) >= interval_ms
@@ -264,18 +298,22 @@ impl ReplicaConfig {
     }
 }
 
-/// The information that a server needs to join its cluster again as a new member, after the dead-server timeout has removed it.
+/// The information that a server needs to join its cluster again as a new member, after the
+/// dead-server timeout has removed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejoinPlan {
     /// The cluster that has removed the server.
     pub cluster: ClusterId,
     /// The addresses of live members. The server's configured seeds may be outdated or missing.
     pub seeds: Vec<String>,
-    /// The quarantine directories that hold the server's old files. The driver adds the directory of this removal. There are several if the server was removed again before it had caught up. The list is not persisted, so after a crash the operator must delete them.
+    /// The quarantine directories that hold the server's old files. The driver adds the directory
+    /// of this removal. There are several if the server was removed again before it had caught up.
+    /// The list is not persisted, so after a crash the operator must delete them.
     pub quarantines: Vec<String>,
 }
 
-/// Describes data that was restored from a backup and belongs to no cluster yet. It is stored on disk, so the serialized field names must not change.
+/// Describes data that was restored from a backup and belongs to no cluster yet. It is stored on
+/// disk, so the serialized field names must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct RestoreRecord {
     /// The node id of the server that has the restored data.
@@ -288,7 +326,8 @@ pub struct RestoreRecord {
     pub listed: usize,
     /// The peer addresses of the other members in that list.
     pub others: Vec<String>,
-    /// For a migration from etcd, the member id of the frozen etcd that the data comes from; otherwise 0.
+    /// For a migration from etcd, the member id of the frozen etcd that the data comes from;
+    /// otherwise 0.
     #[serde(default)]
     pub etcd_id: u64,
     /// Set if `force-new-cluster` is given, so that the server needs no majority to bootstrap.
@@ -297,7 +336,8 @@ pub struct RestoreRecord {
 }
 
 impl RestoreRecord {
-    /// Returns the time that a slow server needs to load this backup. A server does not respond while it loads, so the initial members allow for this time when they wait for each other.
+    /// Returns the time that a slow server needs to load this backup. A server does not respond
+    /// while it loads, so the initial members allow for this time when they wait for each other.
     pub(crate) fn load_ms(&self) -> u64 {
         const BYTES_PER_MS: u64 = 20 << 10;
         self.bytes / BYTES_PER_MS
@@ -309,11 +349,14 @@ impl RestoreRecord {
 pub struct SnapshotPolicy {
     /// The least amount of log between two snapshots. It applies while snapshots are small.
     pub min_log_bytes: u64,
-    /// The most log between two snapshots if disk space is low or replay is slow. Otherwise the log may grow as large as the last snapshot.
+    /// The most log between two snapshots if disk space is low or replay is slow. Otherwise the log
+    /// may grow as large as the last snapshot.
     pub short_log_bytes: u64,
-    /// The amount of recent log that stays in memory, and on disk from before a snapshot. For a lagging follower, up to two snapshot intervals of log are retained on disk.
+    /// The amount of recent log that stays in memory, and on disk from before a snapshot. For a
+    /// lagging follower, up to two snapshot intervals of log are retained on disk.
     pub retained_bytes: u64,
-    /// The largest chunk of a snapshot that is sent to a follower. It is small because log writes may queue behind the read of a chunk.
+    /// The largest chunk of a snapshot that is sent to a follower. It is small because log writes
+    /// may queue behind the read of a chunk.
     pub max_chunk_bytes: usize,
 }
 

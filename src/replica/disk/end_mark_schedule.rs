@@ -1,4 +1,6 @@
-//! Decides when the end mark is written, and when the log waits for it. The end mark is a separate file that records how far the log reaches, so that recovery can distinguish a lost tail from a torn write (`storage/end_mark.rs`).
+//! Decides when the end mark is written, and when the log waits for it. The end mark is a separate
+//! file that records how far the log reaches, so that recovery can distinguish a lost tail from a
+//! torn write (`storage/end_mark.rs`).
 //!
 //! | the mark is written | the log |
 //! |---|---|
@@ -10,11 +12,12 @@
 //! The log does not wait for the mark if the disk has no space for the mark's file.
 
 use super::ReplicaPersistence;
-use crate::replica::action::{ReplicaAction, DiskQueue};
+use crate::replica::action::{DiskQueue, ReplicaAction};
 use crate::replica::output::ReplicaOutput;
 use crate::types::Index;
 
-/// The delay of the end mark, so that one write of it covers several log blocks. The next housekeeping adds at most 25 ms.
+/// The delay of the end mark, so that one write of it covers several log blocks. The next
+/// housekeeping adds at most 25 ms.
 const DELAY_MS: u64 = 65;
 
 /// Tracks when the log's end mark must be written next.
@@ -27,19 +30,27 @@ pub(super) struct EndMarkSchedule {
 }
 
 impl ReplicaPersistence {
-    /// Returns whether the log must wait for the end mark before it writes or acknowledges anything.
+    /// Returns whether the log must wait for the end mark before it writes or acknowledges
+    /// anything.
     pub(super) fn awaits_mark(&self, is_stopping: bool) -> bool {
         let is_urgent = !self.storage.is_segment_marked() || is_stopping;
         self.end_mark.lost.is_some() || is_urgent && self.is_mark_pending()
     }
 
-    /// Returns whether the end mark is behind the log and will be written, which needs space on the disk.
+    /// Returns whether the end mark is behind the log and will be written, which needs space on the
+    /// disk.
     pub(crate) fn is_mark_pending(&self) -> bool {
         !self.storage.is_end_marked() && !self.queues.waits_for_space(DiskQueue::EndMark)
     }
 
-    /// Writes the end mark if it is due. If entries were lost, stops the server once the mark records that loss.
-    pub(crate) fn write_mark_if_due<R>(&mut self, is_stopping: bool, output: &mut ReplicaOutput<R>, now_ms: u64) {
+    /// Writes the end mark if it is due. If entries were lost, stops the server once the mark
+    /// records that loss.
+    pub(crate) fn write_mark_if_due<R>(
+        &mut self,
+        is_stopping: bool,
+        output: &mut ReplicaOutput<R>,
+        now_ms: u64,
+    ) {
         if self.storage.needs_mark() {
             let due_ms = *self.end_mark.due_ms.get_or_insert(now_ms + DELAY_MS);
             let is_due = now_ms >= due_ms || self.awaits_mark(is_stopping);
@@ -55,7 +66,8 @@ impl ReplicaPersistence {
         }
     }
 
-    /// Records in the end mark that the log has lost `entry`. Otherwise the server would forget the loss at a restart, and vote with an incomplete log.
+    /// Records in the end mark that the log has lost `entry`. Otherwise the server would forget the
+    /// loss at a restart, and vote with an incomplete log.
     pub(crate) fn mark_loss(&mut self, entry: Index) {
         if self.end_mark.lost.is_none() {
             self.end_mark.lost = Some(entry);

@@ -1,6 +1,10 @@
-//! Reads entries from the log segments on disk: for a follower that is behind, and for the store after a restart.
+//! Reads entries from the log segments on disk: for a follower that is behind, and for the store
+//! after a restart.
 //!
-//! Only the recent log is in memory; for older entries, Raft keeps only the terms (`types/stored_log.rs`). Each read is verified. A failed read is ignored if its segment was removed meanwhile. If a read for a follower finds corruption, the follower gets a snapshot instead.
+//! Only the recent log is in memory; for older entries, Raft keeps only the terms
+//! (`types/stored_log.rs`). Each read is verified. A failed read is ignored if its segment was
+//! removed meanwhile. If a read for a follower finds corruption, the follower gets a snapshot
+//! instead.
 
 use std::io;
 
@@ -17,9 +21,15 @@ use crate::types::Index;
 
 impl ReplicaPersistence {
     /// Begins to read the entries that Raft has asked for.
-    pub(crate) fn read_entries<R>(&self, read: LogRead, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
+    pub(crate) fn read_entries<R>(
+        &self,
+        read: LogRead,
+        cx: &mut ReplicaContext<'_, R>,
+        now_ms: u64,
+    ) {
         let Some(extent) = self.storage.find_extent(read.first) else {
-            // A repair removes corrupt segments as soon as a snapshot covers them, so entries that a follower needs may be gone. Raft then gets an empty result.
+            // A repair removes corrupt segments as soon as a snapshot covers them, so entries that
+            // a follower needs may be gone. Raft then gets an empty result.
             assert!(read.to != cx.leadership.local, "entry {} is in no segment", read.first);
             return cx.raft.entries_read(read, Vec::new(), now_ms);
         };
@@ -30,7 +40,8 @@ impl ReplicaPersistence {
         cx.output.push(ReplicaAction::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    /// Begins to read recovered entries from `first` on, to scan them for reads of old revisions before they are applied.
+    /// Begins to read recovered entries from `first` on, to scan them for reads of old revisions
+    /// before they are applied.
     pub(crate) fn read_entries_to_scan<R>(&self, first: Index, output: &mut ReplicaOutput<R>) {
         let extent = self.storage.find_extent(first).expect("no snapshot covers the entry");
         let file = extent.file();
@@ -40,7 +51,8 @@ impl ReplicaPersistence {
         output.push(ReplicaAction::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    /// Passes the result of a log read to Raft. A failed read stops the server if its own store needs the entries; otherwise Raft gets no entries.
+    /// Passes the result of a log read to Raft. A failed read stops the server if its own store
+    /// needs the entries; otherwise Raft gets no entries.
     pub(crate) fn entries_read<R>(
         &mut self,
         read: LogRead,

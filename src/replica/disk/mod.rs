@@ -5,8 +5,8 @@
 //!   store ──> snapshot writer ──┘
 //! ```
 
-mod log_reader;
 mod end_mark_schedule;
+mod log_reader;
 mod queues;
 mod reserve;
 mod scrub;
@@ -20,9 +20,9 @@ pub(crate) use snapshot_reader::SnapshotLoadStep;
 
 use super::action::DiskQueue;
 use super::config::SnapshotPolicy;
+use super::latency::LatencyMonitor;
 use super::log::{LogRequest, LogStep, LogWriter};
 use super::output::ReplicaOutput;
-use super::latency::LatencyMonitor;
 use super::report::DiskUse;
 use crate::storage::{DiskOp, DurableStorage};
 use crate::store::Store;
@@ -125,7 +125,8 @@ impl ReplicaPersistence {
         }
     }
 
-    /// Handles the completion of the write in flight of `queue`, and begins the next write. Returns true if the queue is now idle.
+    /// Handles the completion of the write in flight of `queue`, and begins the next write. Returns
+    /// true if the queue is now idle.
     pub(crate) fn write_done<R>(
         &mut self,
         queue: DiskQueue,
@@ -150,7 +151,8 @@ impl ReplicaPersistence {
         true
     }
 
-    /// Handles a write that failed because the disk is full. A snapshot that it belongs to is dropped; any other write is retried later. Nothing depends on the write yet.
+    /// Handles a write that failed because the disk is full. A snapshot that it belongs to is
+    /// dropped; any other write is retried later. Nothing depends on the write yet.
     ///
     /// # Panics
     /// When the write [cannot wait for free space](DiskOp::can_wait_for_space).
@@ -180,13 +182,15 @@ impl ReplicaPersistence {
         self.queues.retry_later(queue, op, now_ms);
     }
 
-    /// Resumes a snapshot load that has waited for memory, and retries the writes that have waited for disk space.
+    /// Resumes a snapshot load that has waited for memory, and retries the writes that have waited
+    /// for disk space.
     pub(crate) fn resume<R>(&mut self, output: &mut ReplicaOutput<R>, now_ms: u64) {
         self.continue_loading(output);
         self.queues.retry(output, now_ms);
     }
 
-    /// Counts applied commands and their store work towards the next snapshot. `entry` is the entry that they complete, if any.
+    /// Counts applied commands and their store work towards the next snapshot. `entry` is the entry
+    /// that they complete, if any.
     pub(crate) fn record_applied(&mut self, commands: u32, work: u64, entry: Option<&Entry>) {
         self.schedule.record_work(commands, work);
         if let Some(entry) = entry {

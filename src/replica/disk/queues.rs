@@ -1,4 +1,5 @@
-//! Queues writes to the disk in four concurrent queues, and retries writes that failed because the disk is full.
+//! Queues writes to the disk in four concurrent queues, and retries writes that failed because the
+//! disk is full.
 //!
 //! ```text
 //!   Log       the log, term and vote, the cluster's id, a snapshot from the leader
@@ -7,11 +8,13 @@
 //!   EndMark   the record of how far the log reaches
 //! ```
 //!
-//! On a full disk, the creation of a file is retried, because nothing depends on the file yet. The write of a snapshot chunk is not retried: the snapshot is dropped instead, and started again later.
+//! On a full disk, the creation of a file is retried, because nothing depends on the file yet. The
+//! write of a snapshot chunk is not retried: the snapshot is dropped instead, and started again
+//! later.
 
 use std::collections::VecDeque;
 
-use crate::replica::action::{ReplicaAction, DiskQueue};
+use crate::replica::action::{DiskQueue, ReplicaAction};
 use crate::replica::output::ReplicaOutput;
 use crate::storage::DiskOp;
 
@@ -52,7 +55,12 @@ impl DiskOpQueues {
     }
 
     /// Begins writes in an idle queue.
-    pub(super) fn write<R>(&mut self, queue: DiskQueue, ops: Vec<DiskOp>, output: &mut ReplicaOutput<R>) {
+    pub(super) fn write<R>(
+        &mut self,
+        queue: DiskQueue,
+        ops: Vec<DiskOp>,
+        output: &mut ReplicaOutput<R>,
+    ) {
         assert!(!self.is_busy(queue), "{queue:?} writes already");
         self.queues[queue as usize].following.extend(ops);
         self.write_next(queue, output);

@@ -1,4 +1,5 @@
-//! Reserves disk space for the next snapshot. Only a snapshot lets the log be truncated, so a log that took this space could never be freed.
+//! Reserves disk space for the next snapshot. Only a snapshot lets the log be truncated, so a log
+//! that took this space could never be freed.
 //!
 //! ```text
 //!   | last snapshot | log | next snapshot | margin |     headroom      |   the space that this server can use
@@ -8,16 +9,20 @@
 //! The *excess* is the older snapshot, and all spare segments but one. As the headroom shrinks:
 //!
 //! 1. The excess files are removed. A transfer of the older snapshot starts over.
-//! 2. The log before the last snapshot is dropped even if a follower needs it, and the next snapshot begins.
-//! 3. While that snapshot is written, puts may use the headroom only in proportion to its progress, and otherwise wait.
+//! 2. The log before the last snapshot is dropped even if a follower needs it, and the next
+//!    snapshot begins.
+//! 3. While that snapshot is written, puts may use the headroom only in proportion to its progress,
+//!    and otherwise wait.
 //!
-//! With segments of 32 MiB, the margin is 96 MiB. The first two steps begin when the space beside the next
-//! snapshot falls below the margin and a quarter of a snapshot. After the second, a follower that catches up
-//! starts over. In the third, a follower that the majority does not need falls behind instead of delaying the
-//! puts (`node/put_backpressure.rs`). The reserve does not protect against other programs that fill the disk, and
-//! there is none on a filesystem that reports no size.
+//! With segments of 32 MiB, the margin is 96 MiB. The first two steps begin when the space beside
+//! the next snapshot falls below the margin and a quarter of a snapshot. After the second, a
+//! follower that catches up starts over. In the third, a follower that the majority does not need
+//! falls behind instead of delaying the puts (`node/put_backpressure.rs`). The reserve does not
+//! protect against other programs that fill the disk, and there is none on a filesystem that
+//! reports no size.
 //!
-//! This module rejects no write, and makes none wait for a snapshot that cannot fit. On a disk that is too small for two snapshots, the log grows until the disk is full (`capacity/log_space.rs`).
+//! This module rejects no write, and makes none wait for a snapshot that cannot fit. On a disk that
+//! is too small for two snapshots, the log grows until the disk is full (`capacity/log_space.rs`).
 
 use std::collections::VecDeque;
 
@@ -26,23 +31,31 @@ use crate::raft::Raft;
 use crate::replica::log::LogRequest;
 use crate::replica::report::DiskUse;
 
-/// The safety margin of disk space, in log segments. Up to two segments are allocated ahead of the entries, and the third is for deletes and for entries in flight.
+/// The safety margin of disk space, in log segments. Up to two segments are allocated ahead of the
+/// entries, and the third is for deletes and for entries in flight.
 const MARGIN_SEGMENTS: u64 = 3;
-/// A snapshot begins while the disk still has a headroom of the snapshot's size divided by this number, for the writes that arrive meanwhile.
+/// A snapshot begins while the disk still has a headroom of the snapshot's size divided by this
+/// number, for the writes that arrive meanwhile.
 const HEADROOM_DIVISOR: u64 = 4;
-/// During any snapshot, the log may grow by a segment divided by this number, so that a light load never waits.
+/// During any snapshot, the log may grow by a segment divided by this number, so that a light load
+/// never waits.
 const LIGHT_LOAD_DIVISOR: u64 = 4;
-/// The number of recent measurements of the usable disk space that are kept. The largest counts, because the filesystem frees the blocks of a removed file only gradually.
+/// The number of recent measurements of the usable disk space that are kept. The largest counts,
+/// because the filesystem frees the blocks of a removed file only gradually.
 const MAX_SAMPLES: usize = 10;
-/// The number of times that a snapshot is retried with its space still reserved. A snapshot that should fit may find the disk full, because the filesystem frees removed files only gradually.
+/// The number of times that a snapshot is retried with its space still reserved. A snapshot that
+/// should fit may find the disk full, because the filesystem frees removed files only gradually.
 const MAX_RETRIES: u32 = 4;
 
-/// The disk space that this server can use, and the part of it that a running snapshot has reserved.
+/// The disk space that this server can use, and the part of it that a running snapshot has
+/// reserved.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReserve {
-    /// Recent measurements of the free space plus the size of this server's files. The server's own writes do not change that sum.
+    /// Recent measurements of the free space plus the size of this server's files. The server's own
+    /// writes do not change that sum.
     usable_samples: VecDeque<u64>,
-    /// The disk space that is released to puts gradually, as the running snapshot proceeds. `None` if the snapshot does not fit, so that nothing is reserved.
+    /// The disk space that is released to puts gradually, as the running snapshot proceeds. `None`
+    /// if the snapshot does not fit, so that nothing is reserved.
     paced_bytes: Option<u64>,
     /// The size of the last snapshot and the log when the running snapshot reserved its space.
     essential_bytes: u64,
@@ -67,14 +80,15 @@ impl ReplicaPersistence {
             return;
         }
 
-        // Both figures can be too high: the storage counts writes that are not done yet, and the driver counts files of other programs.
+        // Both figures can be too high: the storage counts writes that are not done yet, and the
+        // driver counts files of other programs.
         let own_bytes = self.storage.disk_usage().total_bytes.min(disk_use.data_bytes);
         let usable_samples = &mut self.reserve.usable_samples;
         if usable_samples.len() == MAX_SAMPLES {
             usable_samples.pop_front();
         }
         usable_samples.push_back(disk_use.free_bytes.saturating_add(own_bytes));
-debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped first");
+        debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped first");
 
         if self.is_snapshotting() && self.reserve.paced_bytes.is_none() {
             self.reserve_space();
@@ -93,7 +107,8 @@ debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped
 
     /// Returns whether a snapshot must begin now, because it would soon not fit any more.
     pub(super) fn is_snapshot_urgent(&self) -> bool {
-        // A log of less than one segment may lie in a single file, so that the snapshot would free nothing. Excess files must be removed first, because the snapshot needs their space.
+        // A log of less than one segment may lie in a single file, so that the snapshot would free
+        // nothing. Excess files must be removed first, because the snapshot needs their space.
         self.schedule.log_bytes_since_snapshot() >= self.storage.segment_bytes()
             && self.is_space_tight()
             && self.snapshot_fits()
@@ -121,12 +136,13 @@ debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped
         self.reserve.essential_bytes = self.storage.disk_usage().essential_bytes;
 
         let headroom_bytes = self.slack_bytes().unwrap_or(0).saturating_sub(self.margin_bytes());
-        let paced_bytes = (headroom_bytes / 2).min(self.schedule.store_bytes_at_start / HEADROOM_DIVISOR);
+        let paced_bytes =
+            (headroom_bytes / 2).min(self.schedule.store_bytes_at_start / HEADROOM_DIVISOR);
         self.reserve.paced_bytes = self.snapshot_fits().then_some(paced_bytes);
     }
 
-    /// Records that the snapshot found the disk full, and was dropped. Returns whether its space stays reserved for
-    /// a retry.
+    /// Records that the snapshot found the disk full, and was dropped. Returns whether its space
+    /// stays reserved for a retry.
     pub(super) fn reserve_for_retry(&mut self) -> bool {
         self.reserve.failure_count = self.reserve.failure_count.saturating_add(1);
         let retries = self.reserve.failure_count <= MAX_RETRIES && self.snapshot_fits();
@@ -136,7 +152,8 @@ debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped
         retries
     }
 
-    /// Returns whether puts must wait so that the running snapshot keeps its disk space. `pending_bytes` is the size of the writes that are on their way to the log.
+    /// Returns whether puts must wait so that the running snapshot keeps its disk space.
+    /// `pending_bytes` is the size of the writes that are on their way to the log.
     pub(crate) fn must_pause_puts(&self, pending_bytes: usize) -> bool {
         if self.writer.is_none() {
             return false;
@@ -144,29 +161,36 @@ debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped
         let Some(paced_bytes) = self.reserve.paced_bytes else { return false };
 
         let pending_bytes = pending_bytes as u64;
-        if self.schedule.log_bytes_since_snapshot() + pending_bytes < self.storage.segment_bytes() / LIGHT_LOAD_DIVISOR
+        if self.schedule.log_bytes_since_snapshot() + pending_bytes
+            < self.storage.segment_bytes() / LIGHT_LOAD_DIVISOR
         {
             return false;
         }
 
-        // Release the space in step with the snapshot's progress. Puts then wait briefly many times, instead of once until the snapshot ends, which may outlast their deadline.
+        // Release the space in step with the snapshot's progress. Puts then wait briefly many
+        // times, instead of once until the snapshot ends, which may outlast their deadline.
         let snapshot_bytes = self.schedule.store_bytes_at_start.max(1);
-        let unwritten_bytes = snapshot_bytes.saturating_sub(self.storage.disk_usage().unfinished_bytes);
+        let unwritten_bytes =
+            snapshot_bytes.saturating_sub(self.storage.disk_usage().unfinished_bytes);
         let unwritten_permille = 1000 * unwritten_bytes / snapshot_bytes;
         let held_bytes = self.margin_bytes() + paced_bytes * unwritten_permille / 1000;
         self.slack_bytes().is_some_and(|bytes| bytes < held_bytes + pending_bytes)
     }
 
-    /// Returns the usable disk space beyond what the log and the snapshots need: the margin plus the headroom. Returns `None` if the size of the disk is unknown.
+    /// Returns the usable disk space beyond what the log and the snapshots need: the margin plus
+    /// the headroom. Returns `None` if the size of the disk is unknown.
     fn slack_bytes(&self) -> Option<u64> {
         let usable_bytes = self.reserve.usable_samples.iter().max()?;
         let space = self.storage.disk_usage();
         let store_bytes = self.schedule.store_bytes();
 
         let needed_bytes = if self.is_snapshotting() {
-            // The following snapshot must fit too, beside the running one and the log written since that began. Large entries leave the ends of segments unused, so the files grow faster than the entries.
+            // The following snapshot must fit too, beside the running one and the log written since
+            // that began. Large entries leave the ends of segments unused, so the files grow faster
+            // than the entries.
             let grown_bytes = space.essential_bytes.saturating_sub(self.reserve.essential_bytes);
-            let later_bytes = self.schedule.log_bytes_since_snapshot().max(grown_bytes) + store_bytes;
+            let later_bytes =
+                self.schedule.log_bytes_since_snapshot().max(grown_bytes) + store_bytes;
             let running_bytes = self.schedule.store_bytes_at_start.max(space.unfinished_bytes);
             running_bytes + space.essential_bytes.max(later_bytes)
         } else {
@@ -176,7 +200,10 @@ debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped
         Some(usable_bytes.saturating_sub(needed_bytes))
     }
 
-    /// Returns the spare disk space at which a snapshot should begin: the margin, plus headroom for writes during the snapshot. The headroom is capped at the log written since the last snapshot, so on a small disk the log gets half of the space. Otherwise snapshots would follow each other without a pause.
+    /// Returns the spare disk space at which a snapshot should begin: the margin, plus headroom for
+    /// writes during the snapshot. The headroom is capped at the log written since the last
+    /// snapshot, so on a small disk the log gets half of the space. Otherwise snapshots would
+    /// follow each other without a pause.
     fn wanted_slack_bytes(&self) -> u64 {
         let headroom_bytes = self.schedule.store_bytes() / HEADROOM_DIVISOR;
         self.margin_bytes() + headroom_bytes.min(self.schedule.log_bytes_since_snapshot())
@@ -186,7 +213,8 @@ debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped
         MARGIN_SEGMENTS * self.storage.segment_bytes()
     }
 
-    /// Returns whether the next snapshot is likely to fit, if it may use part of the margin. After a failed attempt, one more segment must be free, so that the retry fits for certain.
+    /// Returns whether the next snapshot is likely to fit, if it may use part of the margin. After
+    /// a failed attempt, one more segment must be free, so that the retry fits for certain.
     fn snapshot_fits(&self) -> bool {
         let segments = if self.reserve.failure_count > 0 { 2 } else { 1 };
         self.slack_bytes().is_some_and(|bytes| bytes >= segments * self.storage.segment_bytes())

@@ -1,11 +1,13 @@
-//! Reads this server's files slowly in the background to verify them, and drives the repair of corrupt files (`storage/scrub.rs`). The periodic housekeeping starts the reads, so scrubbing adds no wake-ups to an idle server.
+//! Reads this server's files slowly in the background to verify them, and drives the repair of
+//! corrupt files (`storage/scrub.rs`). The periodic housekeeping starts the reads, so scrubbing
+//! adds no wake-ups to an idle server.
 
 use std::io;
 
 use bytes::Bytes;
 
 use super::ReplicaPersistence;
-use crate::replica::action::{ReplicaAction, IntegrityEvent};
+use crate::replica::action::{IntegrityEvent, ReplicaAction};
 use crate::replica::config::ReplicaConfig;
 use crate::replica::file_read::{FileRead, ReadPurpose};
 use crate::replica::log::LogRequest;
@@ -34,13 +36,24 @@ pub(super) struct ScrubSchedule {
 impl ScrubSchedule {
     pub(super) fn new(now_ms: u64) -> ScrubSchedule {
         let pass = ScrubPass::default();
-        ScrubSchedule { pass, began_ms: now_ms, is_requested: false, read_at_ms: 0, is_repairing: false }
+        ScrubSchedule {
+            pass,
+            began_ms: now_ms,
+            is_requested: false,
+            read_at_ms: 0,
+            is_repairing: false,
+        }
     }
 }
 
 impl ReplicaPersistence {
     /// Continues the repairs, and begins the next read if it is due.
-    pub(crate) fn scrub_files<R>(&mut self, config: &ReplicaConfig, output: &mut ReplicaOutput<R>, now_ms: u64) {
+    pub(crate) fn scrub_files<R>(
+        &mut self,
+        config: &ReplicaConfig,
+        output: &mut ReplicaOutput<R>,
+        now_ms: u64,
+    ) {
         let is_repair = |request: &LogRequest| matches!(request, LogRequest::Repair);
         if self.storage.is_corrupt() {
             if !self.log.queue.iter().any(is_repair) {
@@ -81,7 +94,8 @@ impl ReplicaPersistence {
         self.read_to_scrub(output, now_ms);
     }
 
-    /// Logs corruption that a read outside the scrub has found. Such a read may be repeated many times, so nothing is logged while a repair is in progress.
+    /// Logs corruption that a read outside the scrub has found. Such a read may be repeated many
+    /// times, so nothing is logged while a repair is in progress.
     pub(super) fn report_corrupt_file<R>(&mut self, file: FileName, output: &mut ReplicaOutput<R>) {
         if !std::mem::replace(&mut self.scrubbing.is_repairing, true) {
             output.integrity(IntegrityEvent::FileCorrupt(file));

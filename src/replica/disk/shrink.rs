@@ -4,18 +4,22 @@
 //!   under a quarter of its peak ──> snapshot ──> the followers have passed it ──> remove the older files
 //! ```
 //!
-//! The next snapshot is normally due once the log is as large as the last one. After a large delete, that can take
-//! months. Until then the files would keep their size, and each restart or new member would load all that was deleted.
+//! The next snapshot is normally due once the log is as large as the last one. After a large
+//! delete, that can take months. Until then the files would keep their size, and each restart or
+//! new member would load all that was deleted.
 
 use super::ReplicaPersistence;
 use crate::raft::Raft;
 use crate::replica::log::LogRequest;
 
-/// The store counts as shrunk once its peak size is this many times its current size. The extra snapshot then costs little compared with the writes that led to the peak.
+/// The store counts as shrunk once its peak size is this many times its current size. The extra
+/// snapshot then costs little compared with the writes that led to the peak.
 const PEAK_FACTOR: u64 = 4;
-/// The time for which the store must stay shrunk before the files follow. Under load, a compacted history soon grows back.
+/// The time for which the store must stay shrunk before the files follow. Under load, a compacted
+/// history soon grows back.
 const LASTING_MS: u64 = 2_000;
-/// The least time between two snapshots that shrink the files. Otherwise a store that grows and shrinks repeatedly would recreate its log segments each time.
+/// The least time between two snapshots that shrink the files. Otherwise a store that grows and
+/// shrinks repeatedly would recreate its log segments each time.
 const INTERVAL_MS: u64 = 30_000;
 
 /// Tracks the peak size of the store, to decide when the files should shrink.
@@ -41,7 +45,8 @@ impl ShrinkSchedule {
         self.peak_bytes = self.peak_bytes.max(store_bytes);
     }
 
-    /// Starts to shrink the files if the store has been far below its peak for long enough. Returns whether it has started.
+    /// Starts to shrink the files if the store has been far below its peak for long enough. Returns
+    /// whether it has started.
     fn start_if_due(&mut self, store_bytes: u64, now_ms: u64) -> bool {
         if self.peak_bytes < self.min_peak_bytes.max(PEAK_FACTOR * store_bytes) {
             self.due_ms = self.due_ms.max(now_ms + LASTING_MS);
@@ -58,7 +63,8 @@ impl ShrinkSchedule {
 }
 
 impl ReplicaPersistence {
-    /// Takes the next step of shrinking the files. The store must have caught up, because its size during a replay is meaningless.
+    /// Takes the next step of shrinking the files. The store must have caught up, because its size
+    /// during a replay is meaningless.
     pub(crate) fn shrink_files(&mut self, raft: &mut Raft, now_ms: u64) {
         let has_later_log = self.schedule.log_bytes_since_snapshot() > 0;
         if self.shrink.start_if_due(self.schedule.store_bytes(), now_ms) && has_later_log {
@@ -84,7 +90,8 @@ impl ReplicaPersistence {
 mod tests {
     use super::*;
 
-    /// Simulates 100 seconds with the given store sizes, and returns the seconds at which the files shrink.
+    /// Simulates 100 seconds with the given store sizes, and returns the seconds at which the files
+    /// shrink.
     fn shrinks_at(size_at: impl Fn(u64) -> u64) -> Vec<u64> {
         let mut shrink = ShrinkSchedule::new(32, 0);
         Vec::from_iter((0..100).filter(|second| {

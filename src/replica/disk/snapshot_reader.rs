@@ -1,4 +1,5 @@
-//! Reads snapshots: in chunks for a follower, as they arrive from the leader, and whole for the store.
+//! Reads snapshots: in chunks for a follower, as they arrive from the leader, and whole for the
+//! store.
 //!
 //! ```text
 //!   a follower needs a chunk   FileRead ──> file_read ──> raft
@@ -21,7 +22,8 @@ use crate::storage::{
 };
 use crate::types::{Index, SnapshotMeta};
 
-/// The size of one read while a snapshot is loaded. Loading that much into the store takes a few milliseconds.
+/// The size of one read while a snapshot is loaded. Loading that much into the store takes a few
+/// milliseconds.
 const LOAD_CHUNK_BYTES: usize = 1 << 20;
 
 /// A snapshot that is being loaded into the store.
@@ -53,12 +55,14 @@ pub(crate) enum SnapshotLoadStep {
 }
 
 impl IncomingSnapshotCheck {
-    /// Verifies the next chunk, and keeps the first error. A chunk at offset 0 starts a new snapshot.
+    /// Verifies the next chunk, and keeps the first error. A chunk at offset 0 starts a new
+    /// snapshot.
     pub(super) fn check(&mut self, chunk: &SnapshotWrite) {
         if chunk.offset == 0 {
             *self = IncomingSnapshotCheck::default();
         }
-        self.corruption = self.corruption.or_else(|| self.decoder.decode(chunk.data.clone(), drop).err());
+        self.corruption =
+            self.corruption.or_else(|| self.decoder.decode(chunk.data.clone(), drop).err());
     }
 }
 
@@ -81,9 +85,15 @@ impl ReplicaPersistence {
         self.continue_loading(output);
     }
 
-    /// Reports to the log writer whether the snapshot from the leader is complete, not corrupt, and the `expected` one.
-    pub(crate) fn check_snapshot<R>(&mut self, expected: &SnapshotMeta, output: &mut ReplicaOutput<R>) {
-        let IncomingSnapshotCheck { decoder, corruption } = std::mem::take(&mut self.incoming_snapshot);
+    /// Reports to the log writer whether the snapshot from the leader is complete, not corrupt, and
+    /// the `expected` one.
+    pub(crate) fn check_snapshot<R>(
+        &mut self,
+        expected: &SnapshotMeta,
+        output: &mut ReplicaOutput<R>,
+    ) {
+        let IncomingSnapshotCheck { decoder, corruption } =
+            std::mem::take(&mut self.incoming_snapshot);
         let found = corruption.map_or_else(|| decoder.finish(), Err);
         self.log.verified(found.as_ref().is_ok_and(|found| found.meta == *expected));
         if let Err(source) = found {
@@ -100,12 +110,14 @@ impl ReplicaPersistence {
             reader.is_paused = false;
             let file = reader.file;
             let offset = reader.offset;
-            let read = FileRead { file, offset, max_bytes: LOAD_CHUNK_BYTES, purpose: ReadPurpose::Load };
+            let read =
+                FileRead { file, offset, max_bytes: LOAD_CHUNK_BYTES, purpose: ReadPurpose::Load };
             output.push(ReplicaAction::Read(read));
         }
     }
 
-    /// Decodes a chunk of the snapshot that is being loaded, and passes its parts to `load`. An empty chunk is the end of the file.
+    /// Decodes a chunk of the snapshot that is being loaded, and passes its parts to `load`. An
+    /// empty chunk is the end of the file.
     pub(crate) fn load_chunk(
         &mut self,
         result: io::Result<Bytes>,
@@ -127,7 +139,9 @@ impl ReplicaPersistence {
                 decoded.map(|()| SnapshotLoadStep::InProgress)
             }
         };
-        decoded.unwrap_or_else(|source| SnapshotLoadStep::Failed(RecoveryError::Snapshot { file, source }))
+        decoded.unwrap_or_else(|source| {
+            SnapshotLoadStep::Failed(RecoveryError::Snapshot { file, source })
+        })
     }
 
     /// Reads a chunk of a snapshot for a follower.
@@ -137,7 +151,8 @@ impl ReplicaPersistence {
         policy: &SnapshotPolicy,
         output: &mut ReplicaOutput<R>,
     ) {
-        // Verify the files when a transfer starts. If the snapshot is corrupt and is not repaired, the follower would reject it again and again.
+        // Verify the files when a transfer starts. If the snapshot is corrupt and is not repaired,
+        // the follower would reject it again and again.
         self.scrubbing.is_requested |= request.offset == 0;
         let file = FileName::Snapshot(request.meta.index);
         let offset = request.offset;
@@ -147,7 +162,8 @@ impl ReplicaPersistence {
         output.push(ReplicaAction::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    /// Passes a chunk that was read for a follower to Raft. `max_bytes` is the size of the read, including the extra byte that detects the end of the file.
+    /// Passes a chunk that was read for a follower to Raft. `max_bytes` is the size of the read,
+    /// including the extra byte that detects the end of the file.
     pub(crate) fn chunk_read(
         &self,
         request: &SnapshotRead,
@@ -158,7 +174,8 @@ impl ReplicaPersistence {
     ) {
         debug_assert!(max_bytes > 0, "a read includes the extra byte");
 
-        // The file of a snapshot that is no longer kept may have been truncated during the read, so the result is discarded.
+        // The file of a snapshot that is no longer kept may have been truncated during the read, so
+        // the result is discarded.
         let is_kept = self.storage.has_snapshot(request.meta.index);
         let chunk = result.ok().filter(|_| is_kept).map(|mut bytes| {
             let is_last = bytes.len() < max_bytes;

@@ -1,12 +1,21 @@
 //! Decides when to take a snapshot, and how much of the log before it to retain.
 //!
-//! A snapshot is due once the log is about as large as the last snapshot, so each byte is written about twice. A disk with little free space uses the *short threshold* instead: half that size, with an upper limit.
+//! A snapshot is due once the log is about as large as the last snapshot, so each byte is written
+//! about twice. A disk with little free space uses the *short threshold* instead: half that size,
+//! with an upper limit.
 //!
-//! Some of the log before a snapshot is retained, so that a follower that was briefly away can catch up from the log, which is cheaper than a snapshot. More is retained for a follower that is catching up, or it would need each new snapshot in turn. Until that follower has passed the last snapshot, the next one would free nothing, and is postponed. Retention and postponement both end after twice the snapshot's size of log, because a follower that needs more is slower than the writes. They end earlier if the next snapshot needs the disk space (`reserve`).
+//! Some of the log before a snapshot is retained, so that a follower that was briefly away can
+//! catch up from the log, which is cheaper than a snapshot. More is retained for a follower that is
+//! catching up, or it would need each new snapshot in turn. Until that follower has passed the last
+//! snapshot, the next one would free nothing, and is postponed. Retention and postponement both end
+//! after twice the snapshot's size of log, because a follower that needs more is slower than the
+//! writes. They end earlier if the next snapshot needs the disk space (`reserve`).
 //!
-//! Servers that apply the same log would all take their snapshots, and load their disks, at the same time. So each server lowers its threshold by up to a quarter, depending on its id.
+//! Servers that apply the same log would all take their snapshots, and load their disks, at the
+//! same time. So each server lowers its threshold by up to a quarter, depending on its id.
 //!
-//! A restart replays the log, and small or costly commands take much longer to replay than their size suggests. So the number of commands and their work also count, against the short threshold.
+//! A restart replays the log, and small or costly commands take much longer to replay than their
+//! size suggests. So the number of commands and their work also count, against the short threshold.
 //!
 //! If the disk is nearly full, a snapshot is taken early and no log before it is retained.
 
@@ -15,32 +24,38 @@ use std::collections::VecDeque;
 use crate::replica::config::SnapshotPolicy;
 use crate::types::{Index, LogSpace, NodeId, SnapshotMeta};
 
-/// The approximate number of log positions, within `retained_bytes`, at which the retained log may begin.
+/// The approximate number of log positions, within `retained_bytes`, at which the retained log may
+/// begin.
 const MAX_BOUNDARIES: u64 = 256;
-/// One unit of store work counts as this many bytes of log. 32 MiB then correspond to about a second of replay.
+/// One unit of store work counts as this many bytes of log. 32 MiB then correspond to about a
+/// second of replay.
 const WORK_BYTES: u64 = 32;
 /// One command counts as this many bytes of log, which is the size of a small put.
 const COMMAND_BYTES: u64 = 96;
-/// The log may grow to the size of a snapshot only if the disk has space for two snapshots plus this many times `min_log_bytes`.
+/// The log may grow to the size of a snapshot only if the disk has space for two snapshots plus
+/// this many times `min_log_bytes`.
 const SPARE_LOGS: u64 = 16;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
 #[derive(Debug)]
 pub(super) struct SnapshotSchedule {
     policy: SnapshotPolicy,
-    /// This server lowers its snapshot thresholds by `stagger / 1024`, at most a quarter, so that the members do not take snapshots at the same time.
+    /// This server lowers its snapshot thresholds by `stagger / 1024`, at most a quarter, so that
+    /// the members do not take snapshots at the same time.
     stagger: u64,
     /// The total size of the log entries that this process has applied.
     applied_bytes: u64,
     /// The value of `applied_bytes` when the last snapshot was started.
     snapshot_start_bytes: u64,
-    /// The previous value of `snapshot_start_bytes`, which is restored if the running snapshot is dropped.
+    /// The previous value of `snapshot_start_bytes`, which is restored if the running snapshot is
+    /// dropped.
     previous_snapshot_start_bytes: u64,
     /// The work of the store since the last snapshot was started, converted to bytes of log.
     work_bytes: u64,
     /// The number of commands applied since the last snapshot was started.
     command_count: u64,
-    /// Set if a snapshot is needed regardless of the log's size: a start from the current files would exceed the memory limit, or load far more than the store has (`shrink`).
+    /// Set if a snapshot is needed regardless of the log's size: a start from the current files
+    /// would exceed the memory limit, or load far more than the store has (`shrink`).
     pub(super) is_requested: bool,
     /// The free space of the disk, at the last report.
     pub(super) free_bytes: u64,
@@ -52,7 +67,8 @@ pub(super) struct SnapshotSchedule {
     pub(super) retained: Option<SnapshotMeta>,
     /// The size of the last snapshot.
     pub(super) last_snapshot_bytes: u64,
-    /// The entries at which the retained log may begin, oldest first, each with the value of `applied_bytes` before it.
+    /// The entries at which the retained log may begin, oldest first, each with the value of
+    /// `applied_bytes` before it.
     boundaries: VecDeque<(Index, u64)>,
 }
 
@@ -79,7 +95,10 @@ impl SnapshotSchedule {
 
     /// Counts an applied entry that takes `log_bytes` of the log.
     pub(super) fn record_entry(&mut self, index: Index, log_bytes: usize) {
-        debug_assert!(self.snapshot_start_bytes <= self.applied_bytes, "a snapshot covers only applied entries");
+        debug_assert!(
+            self.snapshot_start_bytes <= self.applied_bytes,
+            "a snapshot covers only applied entries"
+        );
         let before_bytes = self.applied_bytes;
         let after_bytes = before_bytes + log_bytes as u64;
         let since = |(_, boundary_bytes): &(Index, u64)| after_bytes - boundary_bytes;
@@ -122,7 +141,8 @@ impl SnapshotSchedule {
         if log_space == LogSpace::Enough {
             return self.is_overdue(0);
         }
-        // The disk is nearly full, so take a snapshot as soon as it frees a useful amount: the log, plus what the store has shrunk by.
+        // The disk is nearly full, so take a snapshot as soon as it frees a useful amount: the log,
+        // plus what the store has shrunk by.
         let (largest_bytes, bytes) = self.store_bytes;
         debug_assert!(bytes <= largest_bytes, "the peak includes the current size");
         let freed_bytes = self.log_bytes_since_snapshot() + (largest_bytes - bytes);
@@ -134,12 +154,14 @@ impl SnapshotSchedule {
         log_space == LogSpace::Enough && !self.is_overdue(2 * self.last_snapshot_bytes)
     }
 
-    /// Returns whether a snapshot was requested, or the size or replay cost of the log exceeds its threshold by at least `by_bytes`.
+    /// Returns whether a snapshot was requested, or the size or replay cost of the log exceeds its
+    /// threshold by at least `by_bytes`.
     fn is_overdue(&self, by_bytes: u64) -> bool {
         let small_bytes = self.log_bytes_since_snapshot().min(self.command_count * COMMAND_BYTES);
         self.log_bytes_since_snapshot() >= self.threshold_bytes() + by_bytes
             || self.is_requested && self.log_bytes_since_snapshot() > 0
-            || self.work_bytes.max(small_bytes) >= self.staggered(self.short_threshold_bytes()) + by_bytes
+            || self.work_bytes.max(small_bytes)
+                >= self.staggered(self.short_threshold_bytes()) + by_bytes
     }
 
     /// Returns the most log that is retained for a follower if the free disk space is unknown.
@@ -154,7 +176,8 @@ impl SnapshotSchedule {
         self.staggered(self.short_threshold_bytes().max(long_bytes))
     }
 
-    /// Returns the lower threshold for the log's size, which applies if disk space is low or replay is costly.
+    /// Returns the lower threshold for the log's size, which applies if disk space is low or replay
+    /// is costly.
     fn short_threshold_bytes(&self) -> u64 {
         (self.last_snapshot_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
     }
@@ -169,10 +192,12 @@ impl SnapshotSchedule {
         self.work_bytes = 0;
         self.command_count = 0;
         self.store_bytes_at_start = self.store_bytes.1;
-        self.previous_snapshot_start_bytes = std::mem::replace(&mut self.snapshot_start_bytes, self.applied_bytes);
+        self.previous_snapshot_start_bytes =
+            std::mem::replace(&mut self.snapshot_start_bytes, self.applied_bytes);
     }
 
-    /// Records that the running snapshot was dropped. The log that it would have replaced counts towards the next snapshot again.
+    /// Records that the running snapshot was dropped. The log that it would have replaced counts
+    /// towards the next snapshot again.
     pub(super) fn abandoned(&mut self) {
         self.snapshot_start_bytes = self.previous_snapshot_start_bytes;
     }
@@ -187,9 +212,12 @@ impl SnapshotSchedule {
         self.boundaries.clear();
     }
 
-    /// Records that the snapshot at `index` is durable and has `len_bytes`. Returns the first index of the log to retain.
+    /// Records that the snapshot at `index` is durable and has `len_bytes`. Returns the first index
+    /// of the log to retain.
     ///
-    /// A follower may need the log from `first_needed` on. More than the usual limit is retained for it only if `is_disk_size_known` is set, because only then can the server drop that log before the disk fills up.
+    /// A follower may need the log from `first_needed` on. More than the usual limit is retained
+    /// for it only if `is_disk_size_known` is set, because only then can the server drop that log
+    /// before the disk fills up.
     pub(super) fn saved(
         &mut self,
         index: Index,
@@ -202,7 +230,8 @@ impl SnapshotSchedule {
         self.store_bytes.0 = self.store_bytes_at_start.max(self.store_bytes.1);
 
         let after = index.next();
-        let Some((oldest, _)) = self.boundaries.front().filter(|_| log_space == LogSpace::Enough) else {
+        let Some((oldest, _)) = self.boundaries.front().filter(|_| log_space == LogSpace::Enough)
+        else {
             return after;
         };
 

@@ -24,15 +24,21 @@ const PAGE_PAUSE_MS: u64 = 1;
 /// The pause after a write, as a multiple of the time that it took. The slower the disk, the more
 /// of its time the log needs.
 const WRITE_PAUSE_FACTOR: u64 = 2;
-/// The longest pause after a write. A write may stall for seconds, and puts may be waiting for the memory that the end of the snapshot frees.
+/// The longest pause after a write. A write may stall for seconds, and puts may be waiting for the
+/// memory that the end of the snapshot frees.
 const MAX_WRITE_PAUSE_MS: u64 = 100;
-/// The interval at which a completely written snapshot checks whether the log is durable up to its index.
+/// The interval at which a completely written snapshot checks whether the log is durable up to its
+/// index.
 const LOG_WAIT_MS: u64 = 10;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
-/// The delay before the retry of a snapshot that found the disk full although it should have fit. It is short because puts may wait meanwhile.
+/// The delay before the retry of a snapshot that found the disk full although it should have fit.
+/// It is short because puts may wait meanwhile.
 const RETRY_PAUSE_MS: u64 = 500;
-/// The snapshot's view pins overwritten values in memory, so a slow snapshot is costly under load. The writer therefore pauses between steps only while the log since its start is at most `PACED_LOG_BYTES` plus its written size divided by `PACED_LOG_SHARE`, and neither memory nor disk space is low.
+/// The snapshot's view pins overwritten values in memory, so a slow snapshot is costly under load.
+/// The writer therefore pauses between steps only while the log since its start is at most
+/// `PACED_LOG_BYTES` plus its written size divided by `PACED_LOG_SHARE`, and neither memory nor
+/// disk space is low.
 const PACED_LOG_BYTES: u64 = 32 << 20;
 const PACED_LOG_SHARE: u64 = 16;
 
@@ -62,23 +68,27 @@ enum SnapshotWriteStage {
     Renamed,
     /// Older snapshots are being removed.
     Saved,
-    /// The incomplete file is being removed, because the disk was full, or the store was replaced or is corrupt. The next snapshot waits for `pause_ms` after that.
+    /// The incomplete file is being removed, because the disk was full, or the store was replaced
+    /// or is corrupt. The next snapshot waits for `pause_ms` after that.
     Abandoned { pause_ms: u64 },
 }
 
 impl ReplicaPersistence {
-    /// Returns whether a snapshot of the store, which has the entries up to `applied`, should begin.
+    /// Returns whether a snapshot of the store, which has the entries up to `applied`, should
+    /// begin.
     pub(crate) fn is_snapshot_due(&mut self, store: &Store, applied: Index, raft: &Raft) -> bool {
         self.schedule.record_store_size(store.snapshot_bytes() as u64);
         self.shrink.record_store_size(self.schedule.store_bytes());
 
-        // An urgent snapshot is skipped while one from the leader is expected. That one frees the log too, and the disk may not hold both.
+        // An urgent snapshot is skipped while one from the leader is expected. That one frees the
+        // log too, and the disk may not hold both.
         let is_due = self.schedule.is_due(self.storage.log_space())
             && !self.waits_for_follower(raft)
             || self.is_snapshot_urgent() && !raft.awaits_snapshot()
             || self.storage.needs_snapshot(applied);
 
-        // Never take a snapshot of a corrupt store. It would replace the files on disk, which still hold the state before the corruption.
+        // Never take a snapshot of a corrupt store. It would replace the files on disk, which still
+        // hold the state before the corruption.
         is_due && self.writer.is_none() && !store.is_corrupt()
     }
 
@@ -135,8 +145,13 @@ impl ReplicaPersistence {
         let took_ms = now_ms.saturating_sub(writer.write_began_ms);
         let pause_ms = match writer.stage {
             SnapshotWriteStage::Abandoned { pause_ms } => pause_ms,
-            SnapshotWriteStage::Writing(_) if is_paced => MAX_WRITE_PAUSE_MS.min(WRITE_PAUSE_FACTOR * took_ms),
-            SnapshotWriteStage::Writing(_) | SnapshotWriteStage::Written | SnapshotWriteStage::Renamed | SnapshotWriteStage::Saved => 0,
+            SnapshotWriteStage::Writing(_) if is_paced => {
+                MAX_WRITE_PAUSE_MS.min(WRITE_PAUSE_FACTOR * took_ms)
+            }
+            SnapshotWriteStage::Writing(_)
+            | SnapshotWriteStage::Written
+            | SnapshotWriteStage::Renamed
+            | SnapshotWriteStage::Saved => 0,
         };
         writer.continue_at_ms = now_ms + pause_ms;
     }
@@ -160,13 +175,18 @@ impl ReplicaPersistence {
                 let len_bytes = &mut writer.len_bytes;
                 self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
-            // The store may be ahead of the durable log, but a snapshot file must not be: recovery would take it for one from the leader, and discard the log (`unsynced`).
+            // The store may be ahead of the durable log, but a snapshot file must not be: recovery
+            // would take it for one from the leader, and discard the log (`unsynced`).
             SnapshotWriteStage::Written if raft.durable_index() < writer.meta.index => {
                 pause_ms = LOG_WAIT_MS;
                 (SnapshotWriteStage::Written, Vec::new())
             }
-            SnapshotWriteStage::Written => (SnapshotWriteStage::Renamed, self.storage.snapshot_finish(SOURCE)),
-            SnapshotWriteStage::Renamed => (SnapshotWriteStage::Saved, self.snapshot_saved(&writer, raft, output, now_ms)),
+            SnapshotWriteStage::Written => {
+                (SnapshotWriteStage::Renamed, self.storage.snapshot_finish(SOURCE))
+            }
+            SnapshotWriteStage::Renamed => {
+                (SnapshotWriteStage::Saved, self.snapshot_saved(&writer, raft, output, now_ms))
+            }
             SnapshotWriteStage::Saved | SnapshotWriteStage::Abandoned { .. } => return,
         };
 
@@ -189,12 +209,18 @@ impl ReplicaPersistence {
     ) -> (SnapshotWriteStage, Vec<DiskOp>) {
         let Some(page) = store.next_page(view, PAGE_BYTES) else {
             // A snapshot from the leader replaced the store.
-            return (SnapshotWriteStage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abandon());
+            return (
+                SnapshotWriteStage::Abandoned { pause_ms: 0 },
+                self.storage.snapshot_abandon(),
+            );
         };
         if !store.verify(&page) {
             store.close(view);
             self.schedule.abandoned();
-            return (SnapshotWriteStage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abort(SOURCE));
+            return (
+                SnapshotWriteStage::Abandoned { pause_ms: 0 },
+                self.storage.snapshot_abort(SOURCE),
+            );
         }
 
         output.trace(|| {
@@ -247,8 +273,13 @@ impl ReplicaPersistence {
         // A snapshot from the leader that was installed meanwhile has restarted the log.
         if index > self.storage.snapshot_index() {
             let log_space = self.storage.log_space();
-            let first_retained =
-                self.schedule.saved(index, len_bytes, raft.first_needed_index(), log_space, self.is_disk_size_known());
+            let first_retained = self.schedule.saved(
+                index,
+                len_bytes,
+                raft.first_needed_index(),
+                log_space,
+                self.is_disk_size_known(),
+            );
             raft.compact(writer.meta.clone(), first_retained);
             self.request(LogRequest::Truncate(first_retained));
             self.schedule.retained = (first_retained <= index).then(|| writer.meta.clone());
@@ -263,10 +294,14 @@ impl ReplicaPersistence {
         ops
     }
 
-    /// Returns whether a snapshot is being written and is not waiting for disk space, so that it will end and release its view of the store.
+    /// Returns whether a snapshot is being written and is not waiting for disk space, so that it
+    /// will end and release its view of the store.
     pub(crate) fn is_snapshotting(&self) -> bool {
         let is_writing = |writer: &SnapshotWriter| {
-            !matches!(writer.stage, SnapshotWriteStage::Saved | SnapshotWriteStage::Abandoned { .. })
+            !matches!(
+                writer.stage,
+                SnapshotWriteStage::Saved | SnapshotWriteStage::Abandoned { .. }
+            )
         };
         self.writer.as_ref().is_some_and(is_writing)
             && !self.queues.waits_for_space(DiskQueue::Snapshot)

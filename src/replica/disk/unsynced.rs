@@ -1,23 +1,33 @@
-//! Tracks the Raft `Ready`s that are not durable yet, and decides whether the store may apply entries ahead of this server's disk.
+//! Tracks the Raft `Ready`s that are not durable yet, and decides whether the store may apply
+//! entries ahead of this server's disk.
 //!
 //! ```text
 //!   ──── durable ────|──── applied ahead ────|── committed ──|── uncommitted ──|
 //!                    '──────────────────────── unsynced ───────────────────────'
 //! ```
 //!
-//! A majority has each committed entry, so a member need not wait for its own disk to apply it. These rules
-//! keep that safe:
+//! A majority has each committed entry, so a member need not wait for its own disk to apply it.
+//! These rules keep that safe:
 //!
-//! - No file is ahead of the log. A snapshot is renamed to its final name only once the log is durable up to its index (`snapshot_writer`). Recovery would take a snapshot beyond the log for one from the leader, and discard the log.
-//! - The log must therefore reach that index without the disk space that the snapshot frees: all unsynced entries must fit into files that already exist.
-//! - Entries stay in memory until they are durable, so they must also fit into the memory for the recent log.
-//! - A restarted member exposes no data until it has caught up, so that its revision never decreases (`node/status.rs`).
-//! - Changes of the membership and of the format wait for the local disk (`raft/log.rs`), and so does a clean stop. Servers and operators act on those outside the log.
-//! - The commit index of a heartbeat covers only acknowledged entries, because a follower treats a heartbeat beyond its log as corruption. An empty append carries a higher commit index (`raft/progress.rs`).
+//! - No file is ahead of the log. A snapshot is renamed to its final name only once the log is
+//!   durable up to its index (`snapshot_writer`). Recovery would take a snapshot beyond the log for
+//!   one from the leader, and discard the log.
+//! - The log must therefore reach that index without the disk space that the snapshot frees: all
+//!   unsynced entries must fit into files that already exist.
+//! - Entries stay in memory until they are durable, so they must also fit into the memory for the
+//!   recent log.
+//! - A restarted member exposes no data until it has caught up, so that its revision never
+//!   decreases (`node/status.rs`).
+//! - Changes of the membership and of the format wait for the local disk (`raft/log.rs`), and so
+//!   does a clean stop. Servers and operators act on those outside the log.
+//! - The commit index of a heartbeat covers only acknowledged entries, because a follower treats a
+//!   heartbeat beyond its log as corruption. An empty append carries a higher commit index
+//!   (`raft/progress.rs`).
 //!
-//! Beyond these limits a member applies only what is durable, which slows a leader down to its disk. It does the same
-//! while a file is repaired, after a change of the leader, the members or the format, after a broken link to the leader,
-//! and as a follower whose disk is 4,096 messages behind. If a leader stays that slow, it transfers leadership (`latency.rs`).
+//! Beyond these limits a member applies only what is durable, which slows a leader down to its
+//! disk. It does the same while a file is repaired, after a change of the leader, the members or
+//! the format, after a broken link to the leader, and as a follower whose disk is 4,096 messages
+//! behind. If a leader stays that slow, it transfers leadership (`latency.rs`).
 
 use std::collections::VecDeque;
 
@@ -33,7 +43,8 @@ use crate::types::{LogSpace, NodeId};
 pub(super) struct UnsyncedReadies {
     /// The pending `Ready`s, in ascending order of their numbers.
     readies: VecDeque<UnsyncedReady>,
-    /// An upper bound on the log space of their entries, including entries that later ones overwrite.
+    /// An upper bound on the log space of their entries, including entries that later ones
+    /// overwrite.
     log_bytes: usize,
 }
 
@@ -46,7 +57,8 @@ struct UnsyncedReady {
 }
 
 impl ReplicaPersistence {
-    /// Queues the writes of a `Ready`, and the `messages` that must wait for them and for all earlier ones.
+    /// Queues the writes of a `Ready`, and the `messages` that must wait for them and for all
+    /// earlier ones.
     pub(crate) fn persist<R>(
         &mut self,
         persist: PersistRequest,
@@ -54,7 +66,8 @@ impl ReplicaPersistence {
         messages: Vec<(NodeId, RaftMessage)>,
         output: &mut ReplicaOutput<R>,
     ) {
-        // While this server's disk is full, the leader keeps resending a message. One queued response to it is enough.
+        // While this server's disk is full, the leader keeps resending a message. One queued
+        // response to it is enough.
         let is_repeated = |last: &UnsyncedReady| last.messages == messages;
         if !must_sync
             && (messages.is_empty() || self.unsynced.readies.back().is_some_and(is_repeated))
@@ -85,7 +98,8 @@ impl ReplicaPersistence {
             debug_assert!(ready.log_bytes <= self.unsynced.log_bytes, "each ready is counted");
             self.unsynced.log_bytes -= ready.log_bytes;
             for (to, message) in ready.messages {
-                // One flush of a slow disk can release hundreds of acknowledgements. Drop each that the next one makes redundant.
+                // One flush of a slow disk can release hundreds of acknowledgements. Drop each that
+                // the next one makes redundant.
                 messages.pop_if(|(last_to, last)| *last_to == to && message.covers(last));
                 messages.push((to, message));
             }
@@ -93,14 +107,16 @@ impl ReplicaPersistence {
         output.send_raft(messages);
     }
 
-    /// Returns whether the disk has enough free space and needs no repair. A repair abandons the rest of the last segment, on which unsynced entries may rely.
+    /// Returns whether the disk has enough free space and needs no repair. A repair abandons the
+    /// rest of the last segment, on which unsynced entries may rely.
     pub(crate) fn is_healthy(&self) -> bool {
         self.storage.log_space() == LogSpace::Enough && !self.storage.is_corrupt()
     }
 
     /// Returns whether the unsynced entries fit into the existing files, and into `memory_bytes`.
     pub(crate) fn unsynced_fit(&self, memory_bytes: usize) -> bool {
-        // Unsynced entries may use half of the allocated space. The other half is left for deletes, in case the disk is full.
+        // Unsynced entries may use half of the allocated space. The other half is left for deletes,
+        // in case the disk is full.
         let disk_bytes = self.storage.allocated_bytes() / 2;
         self.unsynced.log_bytes <= disk_bytes.min(memory_bytes)
     }

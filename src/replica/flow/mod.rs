@@ -1,11 +1,15 @@
-//! Flow control for writes: decides when a write may enter the replica and when a batch may be sent, and gives the reason for each wait.
+//! Flow control for writes: decides when a write may enter the replica and when a batch may be
+//! sent, and gives the reason for each wait.
 //!
 //! ```text
 //!                 admit                    batch_bytes
 //!   service's queue ──> replica's queue ──────────────> the leader's log, or the link to the leader
 //! ```
 //!
-//! The service can still drop a write whose client has given up, but the replica cannot. So a long queue belongs in the service, and [`FlowControl::admit`] admits only enough writes to keep the links and disks busy. The batches then leave through a [`SendWindow`], so that a lease renewal or a heartbeat never waits behind much data.
+//! The service can still drop a write whose client has given up, but the replica cannot. So a long
+//! queue belongs in the service, and [`FlowControl::admit`] admits only enough writes to keep the
+//! links and disks busy. The batches then leave through a [`SendWindow`], so that a lease renewal
+//! or a heartbeat never waits behind much data.
 //!
 //! These are all the throttles between a handler and the commit. Each is needed in one situation:
 //!
@@ -21,9 +25,12 @@
 //! | pause after a rejection | the batches of a follower | the follower resends them as fast as its link allows |
 //! | appends in flight (`raft/progress.rs`) | the entries for one follower | the leader's memory fills with messages for a slow follower |
 //!
-//! An entry leaves the leader's window when it is passed on to be applied, which is at most 8 MiB ahead of the leader's disk (`disk/unsynced.rs`). So writes stay well below Raft's own limit for the unwritten log, which also bounds the renewals.
+//! An entry leaves the leader's window when it is passed on to be applied, which is at most 8 MiB
+//! ahead of the leader's disk (`disk/unsynced.rs`). So writes stay well below Raft's own limit for
+//! the unwritten log, which also bounds the renewals.
 //!
-//! Nothing waits for a follower that the majority does not need. It falls behind, and catches up from the leader's disk.
+//! Nothing waits for a follower that the majority does not need. It falls behind, and catches up
+//! from the leader's disk.
 
 mod window;
 
@@ -39,11 +46,15 @@ use window::{INITIAL_BYTES, MIN_DELAY_MS, SendWindow};
 
 /// The time for which a follower stops forwarding after the leader has rejected a batch.
 pub(crate) const REJECTED_PAUSE_MS: u64 = 50;
-/// The size of the write queue at which deletes wait, and at which a leader rejects forwarded writes. The per-member shares do not bound this queue well, because each of up to 31 followers has its own share.
+/// The size of the write queue at which deletes wait, and at which a leader rejects forwarded
+/// writes. The per-member shares do not bound this queue well, because each of up to 31 followers
+/// has its own share.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// The size of the renewal queue at which renewals wait. It is enough to renew the maximum number of leases, each in its own command.
+/// The size of the renewal queue at which renewals wait. It is enough to renew the maximum number
+/// of leases, each in its own command.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
-/// With this many batches in flight, the open batch waits briefly for more writes. Each batch costs every member messages and a disk write, and a disk executes one write at a time anyway.
+/// With this many batches in flight, the open batch waits briefly for more writes. Each batch costs
+/// every member messages and a disk write, and a disk executes one write at a time anyway.
 const ENOUGH_IN_FLIGHT: usize = 2;
 
 /// The kind of a write, which decides what it waits for.
@@ -51,7 +62,8 @@ const ENOUGH_IN_FLIGHT: usize = 2;
 pub enum WriteKind {
     /// A write that adds keys or leases, and so needs memory and disk space.
     Value,
-    /// A delete, or another write that a full member must still accept, such as a compaction or a login.
+    /// A delete, or another write that a full member must still accept, such as a compaction or a
+    /// login.
     Delete,
     /// A renewal of leases, which could expire if it had to wait.
     Renewal,
@@ -89,7 +101,8 @@ pub(crate) struct AdmissionConditions {
     pub(crate) queued_bytes: usize,
     pub(crate) is_leader: bool,
     pub(crate) has_leader: bool,
-    /// Set if the server has lacked a leader or a working disk for so long that it fails its queued writes.
+    /// Set if the server has lacked a leader or a working disk for so long that it fails its queued
+    /// writes.
     pub(crate) is_unavailable: bool,
     pub(crate) round_trip_ms: u64,
     /// See `ReplicaTuning::max_share_bytes`.
@@ -99,11 +112,13 @@ pub(crate) struct AdmissionConditions {
 /// The state of the throttles.
 #[derive(Debug)]
 pub(crate) struct FlowControl {
-    /// The window of the entries that this server has proposed and that are not committed yet, by log index.
+    /// The window of the entries that this server has proposed and that are not committed yet, by
+    /// log index.
     pub(crate) uncommitted: SendWindow,
     /// The window of the forwarded batches that the leader has not received yet, by batch number.
     pub(crate) unreceived: SendWindow,
-    /// The bytes of writes that the leader allows this follower to have outstanding, from its last receipt.
+    /// The bytes of writes that the leader allows this follower to have outstanding, from its last
+    /// receipt.
     granted_bytes: usize,
     writes: BatchPacing,
     renewals: BatchPacing,
@@ -115,7 +130,8 @@ pub(crate) struct FlowControl {
 #[derive(Debug, Default)]
 struct BatchPacing {
     spacing: BatchSpacing,
-    /// The end of the pause after the leader rejected a batch. It stays set until the leader accepts a batch again.
+    /// The end of the pause after the leader rejected a batch. It stays set until the leader
+    /// accepts a batch again.
     resume_at_ms: Option<u64>,
 }
 
@@ -151,7 +167,8 @@ impl FlowControl {
         }
     }
 
-    /// Decides whether a write may enter the replica. `admitted_bytes` is the size of the writes from the same service queue that are admitted and still await their response.
+    /// Decides whether a write may enter the replica. `admitted_bytes` is the size of the writes
+    /// from the same service queue that are admitted and still await their response.
     pub(crate) fn admit(
         &self,
         kind: WriteKind,
@@ -162,10 +179,15 @@ impl FlowControl {
         match kind {
             WriteKind::Value if conditions.lacks_memory => Err(BackpressureReason::Memory),
             WriteKind::Value if conditions.awaits_snapshot => Err(BackpressureReason::Snapshot),
-            WriteKind::Delete if queued_bytes >= MAX_QUEUED_BYTES => Err(BackpressureReason::Backlog),
-            WriteKind::Renewal if queued_bytes >= MAX_RENEWAL_BYTES => Err(BackpressureReason::Backlog),
+            WriteKind::Delete if queued_bytes >= MAX_QUEUED_BYTES => {
+                Err(BackpressureReason::Backlog)
+            }
+            WriteKind::Renewal if queued_bytes >= MAX_RENEWAL_BYTES => {
+                Err(BackpressureReason::Backlog)
+            }
             WriteKind::Renewal => Ok(()),
-            // Admit the write so that it fails in the replica, and its client gets the cause instead of waiting.
+            // Admit the write so that it fails in the replica, and its client gets the cause
+            // instead of waiting.
             _ if conditions.is_unavailable => Ok(()),
             _ if admitted_bytes < self.share_bytes(conditions) => Ok(()),
             _ if conditions.has_leader => Err(BackpressureReason::Backlog),
@@ -178,7 +200,8 @@ impl FlowControl {
         let share_bytes = if conditions.is_leader {
             self.uncommitted.share_bytes(conditions.queued_bytes)
         } else {
-            // Add the writes that are in transit to the leader, and those whose commits are in transit back.
+            // Add the writes that are in transit to the leader, and those whose commits are in
+            // transit back.
             let in_transit_bytes =
                 self.granted_bytes as u64 * conditions.round_trip_ms / MIN_DELAY_MS;
             self.granted_bytes + in_transit_bytes as usize
@@ -186,7 +209,8 @@ impl FlowControl {
         share_bytes.clamp(1, conditions.max_share_bytes)
     }
 
-    /// Returns the size limit for the next batch of writes, or `None` if the batch must wait. `is_closed` means that no more writes can join the batch.
+    /// Returns the size limit for the next batch of writes, or `None` if the batch must wait.
+    /// `is_closed` means that no more writes can join the batch.
     pub(crate) fn batch_bytes(
         &mut self,
         route: BatchRoute,
@@ -204,14 +228,16 @@ impl FlowControl {
         };
         let max_bytes = window.batch_bytes()?;
 
-        // While a batch is overdue, the cluster may have a fault, so keep writes in the queue. A queued write certainly has no effect, so its client can safely retry at another member.
+        // While a batch is overdue, the cluster may have a fault, so keep writes in the queue. A
+        // queued write certainly has no effect, so its client can safely retry at another member.
         if self.is_overdue && in_flight >= ENOUGH_IN_FLIGHT {
             return None;
         }
         self.writes.admit(in_flight, is_closed, now_ms).then_some(max_bytes)
     }
 
-    /// Returns whether the next batch of renewals may be sent now. Renewals are not limited by a window.
+    /// Returns whether the next batch of renewals may be sent now. Renewals are not limited by a
+    /// window.
     pub(crate) fn admit_renewals(
         &mut self,
         route: BatchRoute,
@@ -226,7 +252,8 @@ impl FlowControl {
         is_open && self.renewals.admit(in_flight, is_closed, now_ms)
     }
 
-    /// Returns the time after `now_ms` at which a batch that waits for the minimum gap between batches may be sent.
+    /// Returns the time after `now_ms` at which a batch that waits for the minimum gap between
+    /// batches may be sent.
     pub(crate) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.writes.spacing.deadline_ms(now_ms).min(self.renewals.spacing.deadline_ms(now_ms))
     }
@@ -235,12 +262,14 @@ impl FlowControl {
         self.is_overdue = is_overdue;
     }
 
-    /// Records the share that the leader has granted in a receipt. A receipt without a share grants the maximum.
+    /// Records the share that the leader has granted in a receipt. A receipt without a share grants
+    /// the maximum.
     pub(crate) fn set_granted_share(&mut self, share_bytes: Option<u32>) {
         self.granted_bytes = share_bytes.map_or(MAX_WINDOW_BYTES, |bytes| bytes as usize);
     }
 
-    /// Pauses the forwarding of renewals, or of other writes, after the leader has rejected a batch.
+    /// Pauses the forwarding of renewals, or of other writes, after the leader has rejected a
+    /// batch.
     pub(crate) fn batch_rejected(&mut self, are_renewals: bool, now_ms: u64) {
         self.pacing(are_renewals).resume_at_ms = Some(now_ms + REJECTED_PAUSE_MS);
     }
@@ -263,7 +292,8 @@ impl FlowControl {
 }
 
 impl BatchPacing {
-    /// Returns whether a batch may be sent now. A closed batch cannot grow, so it would gain nothing by waiting.
+    /// Returns whether a batch may be sent now. A closed batch cannot grow, so it would gain
+    /// nothing by waiting.
     fn admit(&mut self, in_flight: usize, is_closed: bool, now_ms: u64) -> bool {
         is_closed || self.spacing.try_send(in_flight, ENOUGH_IN_FLIGHT, now_ms)
     }
@@ -291,10 +321,18 @@ mod tests {
         let cases = [
             (0, IDLE, [None, None, None]),
             (0, AdmissionConditions { lacks_memory: true, ..IDLE }, [Some(Memory), None, None]),
-            (0, AdmissionConditions { awaits_snapshot: true, ..IDLE }, [Some(Snapshot), None, None]),
+            (
+                0,
+                AdmissionConditions { awaits_snapshot: true, ..IDLE },
+                [Some(Snapshot), None, None],
+            ),
             (INITIAL_BYTES, IDLE, [Some(Backlog), Some(Backlog), None]),
             (INITIAL_BYTES, electing, [Some(NoLeader), Some(NoLeader), None]),
-            (INITIAL_BYTES, AdmissionConditions { is_unavailable: true, ..electing }, [None, None, None]),
+            (
+                INITIAL_BYTES,
+                AdmissionConditions { is_unavailable: true, ..electing },
+                [None, None, None],
+            ),
             (
                 0,
                 AdmissionConditions { queued_bytes: MAX_QUEUED_BYTES, lacks_memory: true, ..IDLE },
@@ -304,7 +342,8 @@ mod tests {
 
         for (admitted_bytes, conditions, expected) in cases {
             let kinds = [WriteKind::Value, WriteKind::Delete, WriteKind::Renewal];
-            let reasons = kinds.map(|it| FlowControl::new().admit(it, admitted_bytes, &conditions).err());
+            let reasons =
+                kinds.map(|it| FlowControl::new().admit(it, admitted_bytes, &conditions).err());
             assert_eq!(reasons, expected, "{admitted_bytes} bytes, {conditions:?}");
         }
     }

@@ -1,23 +1,27 @@
-//! A congestion window for batches of writes. It limits the bytes in flight to what the links and disks can move in a short time.
+//! A congestion window for batches of writes. It limits the bytes in flight to what the links and
+//! disks can move in a short time.
 //!
-//! Lease renewals and heartbeats cannot overtake bytes that were already sent, so other writes should wait in the queue instead. Each batch that arrives gives a sample:
+//! Lease renewals and heartbeats cannot overtake bytes that were already sent, so other writes
+//! should wait in the queue instead. Each batch that arrives gives a sample:
 //!
 //! ```text
 //!   window = bytes in flight when it was sent / its latency * (base latency + allowed delay)
 //! ```
 //!
-//! The base latency is that of a batch that waited for no others. So a long round trip or a slow sync
-//! widens the window, and only a lack of bandwidth narrows it.
+//! The base latency is that of a batch that waited for no others. So a long round trip or a slow
+//! sync widens the window, and only a lack of bandwidth narrows it.
 //!
-//! The allowed delay is 100 ms, or twice the *fixed latency*: the round trip and the flush, which even the
-//! smallest batch needs. A batch that just misses a flush waits for two. With a smaller allowed delay, each such batch
-//! would look like congestion, and the window would collapse on slow disks.
+//! The allowed delay is 100 ms, or twice the *fixed latency*: the round trip and the flush, which
+//! even the smallest batch needs. A batch that just misses a flush waits for two. With a smaller
+//! allowed delay, each such batch would look like congestion, and the window would collapse on slow
+//! disks.
 
 use std::collections::VecDeque;
 
 use crate::replica::config::MAX_WINDOW_BYTES;
 
-/// The time for which a batch may wait behind earlier ones on a low-latency path. It is well below the election timeout.
+/// The time for which a batch may wait behind earlier ones on a low-latency path. It is well below
+/// the election timeout.
 pub(super) const MIN_DELAY_MS: u64 = 100;
 /// The smallest window.
 const MIN_BYTES: usize = 64 << 10;
@@ -25,7 +29,8 @@ const MIN_BYTES: usize = 64 << 10;
 pub(super) const INITIAL_BYTES: usize = 256 << 10;
 /// The bandwidth that is assumed for a path until it is measured: 2.6 MB/s.
 const INITIAL_BYTES_PER_MS: u64 = INITIAL_BYTES as u64 / MIN_DELAY_MS;
-/// With at most this many bytes in flight, the load is *light*: its latency says nothing about the bandwidth.
+/// With at most this many bytes in flight, the load is *light*: its latency says nothing about the
+/// bandwidth.
 const LIGHT_BYTES: usize = MIN_BYTES / 2;
 
 /// The congestion window of one path, on which batches arrive in the order in which they were sent.
@@ -53,7 +58,8 @@ struct InFlightBatch {
     /// Like `total_bytes`, but including the later batches that were sent in the same millisecond.
     group_bytes: usize,
     sent_ms: u64,
-    /// Set if a smaller window would not have made this batch faster, so that its latency is a sample of the base latency.
+    /// Set if a smaller window would not have made this batch faster, so that its latency is a
+    /// sample of the base latency.
     measures_base_latency: bool,
     /// Set if no other batch was in flight when this one was sent.
     is_first: bool,
@@ -76,19 +82,25 @@ impl SendWindow {
         (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
     }
 
-    /// Returns the bytes that each member should have queued or in flight on this path. A single sender gets the whole window. With several senders, a queue of `queued_bytes` forms and lowers their shares, which keeps that queue short.
+    /// Returns the bytes that each member should have queued or in flight on this path. A single
+    /// sender gets the whole window. With several senders, a queue of `queued_bytes` forms and
+    /// lowers their shares, which keeps that queue short.
     pub(crate) fn share_bytes(&self, queued_bytes: usize) -> usize {
         self.limit_bytes * self.limit_bytes / (self.limit_bytes + queued_bytes)
     }
 
-    /// Records that a batch was sent. `is_divisible` is false if the batch could not have been split.
+    /// Records that a batch was sent. `is_divisible` is false if the batch could not have been
+    /// split.
     pub(crate) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
         self.len_bytes += len_bytes;
         let total_bytes = self.len_bytes;
-        let measures_base_latency = total_bytes <= 2 * MIN_BYTES || self.in_flight.is_empty() && !is_divisible;
+        let measures_base_latency =
+            total_bytes <= 2 * MIN_BYTES || self.in_flight.is_empty() && !is_divisible;
 
-        // Batches that are sent in the same millisecond may share a message and a disk write, and then arrive together.
-        for batch in self.in_flight.iter_mut().rev().take_while(|earlier| earlier.sent_ms == now_ms) {
+        // Batches that are sent in the same millisecond may share a message and a disk write, and
+        // then arrive together.
+        for batch in self.in_flight.iter_mut().rev().take_while(|earlier| earlier.sent_ms == now_ms)
+        {
             batch.group_bytes = total_bytes;
             batch.measures_base_latency = measures_base_latency;
         }
@@ -110,7 +122,7 @@ impl SendWindow {
         while let Some(batch) = self.in_flight.pop_front_if(has_arrived) {
             assert!(batch.len_bytes <= self.len_bytes, "each flight is counted until it arrives");
             self.len_bytes -= batch.len_bytes;
-debug_assert!(batch.len_bytes <= batch.total_bytes, "the total includes the batch");
+            debug_assert!(batch.len_bytes <= batch.total_bytes, "the total includes the batch");
 
             let latency_ms = now_ms.saturating_sub(batch.sent_ms).max(1);
             self.measure(&batch, latency_ms);
@@ -121,16 +133,20 @@ debug_assert!(batch.len_bytes <= batch.total_bytes, "the total includes the batc
         }
     }
 
-    /// Updates the base latency and the fixed latency. Any batch can lower them, but only a batch that was not queued behind much data can raise them.
+    /// Updates the base latency and the fixed latency. Any batch can lower them, but only a batch
+    /// that was not queued behind much data can raise them.
     fn measure(&mut self, batch: &InFlightBatch, latency_ms: u64) {
         if batch.measures_base_latency {
             self.base_latency_ms = latency_ms;
         }
 
-        // On a low-bandwidth path, a batch is slow because of its size and of the batches before it. Exclude both from the fixed latency, which would otherwise raise the allowed delay and lengthen the queue.
+        // On a low-bandwidth path, a batch is slow because of its size and of the batches before
+        // it. Exclude both from the fixed latency, which would otherwise raise the allowed delay
+        // and lengthen the queue.
         if batch.measures_base_latency && batch.is_first {
             let transfer_ms = batch.group_bytes as u64 / INITIAL_BYTES_PER_MS;
-            self.fixed_latency_ms = self.fixed_latency_ms.max(latency_ms.saturating_sub(transfer_ms));
+            self.fixed_latency_ms =
+                self.fixed_latency_ms.max(latency_ms.saturating_sub(transfer_ms));
         }
 
         self.base_latency_ms = self.base_latency_ms.min(latency_ms);
@@ -142,15 +158,20 @@ debug_assert!(batch.len_bytes <= batch.total_bytes, "the total includes the batc
         let target_ms = self.base_latency_ms + self.delay_ms();
         let sample = (batch.total_bytes as u64 * target_ms / latency_ms) as usize;
         let bytes = match latency_ms <= target_ms {
-            // A batch that was on time shows only that the path moves at least this much, so the window does not shrink.
+            // A batch that was on time shows only that the path moves at least this much, so the
+            // window does not shrink.
             true => sample.max(self.limit_bytes),
-            // Shrink to at most the bytes that were ahead of the late batch. If batches stay late, one is soon sent alone, which measures the current base latency.
+            // Shrink to at most the bytes that were ahead of the late batch. If batches stay late,
+            // one is soon sent alone, which measures the current base latency.
             false => sample.min(batch.total_bytes - batch.len_bytes),
         };
         self.set_limit(bytes);
     }
 
-    /// Widens the window under light load, to what the assumed bandwidth moves in twice the fixed latency. Otherwise a burst on slow disks or long links would wait several round trips for the window to grow. Two consecutive batches must have been slow, because a brief stall can make a single one look slow.
+    /// Widens the window under light load, to what the assumed bandwidth moves in twice the fixed
+    /// latency. Otherwise a burst on slow disks or long links would wait several round trips for
+    /// the window to grow. Two consecutive batches must have been slow, because a brief stall can
+    /// make a single one look slow.
     fn prepare_for_burst(&mut self, latency_ms: u64, now_ms: u64) {
         let (_, earlier_ms) = std::mem::replace(&mut self.last_light_sample, (now_ms, latency_ms));
         let bytes = 2 * self.fixed_latency_ms.min(earlier_ms) * INITIAL_BYTES_PER_MS;
@@ -183,7 +204,8 @@ debug_assert!(batch.len_bytes <= batch.total_bytes, "the total includes the batc
 mod tests {
     use super::*;
 
-    /// A simulated path that is kept busy with values of one size, and has capacity for eight batches of 1 MiB.
+    /// A simulated path that is kept busy with values of one size, and has capacity for eight
+    /// batches of 1 MiB.
     struct Path {
         window: SendWindow,
         value_bytes: usize,

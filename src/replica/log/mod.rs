@@ -1,6 +1,9 @@
-//! Orders all changes of the log, and converts them into steps that the replica executes one by one.
+//! Orders all changes of the log, and converts them into steps that the replica executes one by
+//! one.
 //!
-//! A server has one log, and all changes to it wait in one queue: term and vote, entries, a snapshot from the leader, truncation, the cluster id. The writer decides the order, and what is written together. The replica takes a [`LogStep`], executes it, and takes the next one.
+//! A server has one log, and all changes to it wait in one queue: term and vote, entries, a
+//! snapshot from the leader, truncation, the cluster id. The writer decides the order, and what is
+//! written together. The replica takes a [`LogStep`], executes it, and takes the next one.
 //!
 //! ```text
 //!                                                    next
@@ -36,10 +39,16 @@
 //! stays at one write under low load, and the throughput rises with the load.
 //!
 //! # A full disk
-//! The log continues only in spare segments, which are created in advance. If there is none, entries wait for one. Only a truncation, which may free a segment, overtakes them. Entries that do not fit never join a group that fits without them. The entries of that group may already be applied, so the snapshot that would free a segment waits for the group, and the two would deadlock.
+//! The log continues only in spare segments, which are created in advance. If there is none,
+//! entries wait for one. Only a truncation, which may free a segment, overtakes them. Entries that
+//! do not fit never join a group that fits without them. The entries of that group may already be
+//! applied, so the snapshot that would free a segment waits for the group, and the two would
+//! deadlock.
 //!
 //! # Call order
-//! A call of [`next`](LogWriter::next) confirms that the last step is done. After a [`LogStep::Check`], [`verified`](LogWriter::verified) must be called first. Requests may be queued at any time.
+//! A call of [`next`](LogWriter::next) confirms that the last step is done. After a
+//! [`LogStep::Check`], [`verified`](LogWriter::verified) must be called first. Requests may be
+//! queued at any time.
 //!
 //! # Limits and errors
 //! The queue has no limit of its own, because Raft limits what is in flight. A failed op ends
@@ -55,10 +64,11 @@ use std::collections::VecDeque;
 use thiserror::Error;
 
 use crate::raft::{ReadyNumber, SnapshotWrite};
-use crate::storage::{DiskOp, SnapshotSource, SnapshotWriteError, DurableStorage};
+use crate::storage::{DiskOp, DurableStorage, SnapshotSource, SnapshotWriteError};
 use crate::types::{AcceptorState, ClusterId, Entry, HardState, Index, SnapshotMeta};
 
-/// The log writer only writes snapshots from the leader. This server's own snapshots have a separate queue.
+/// The log writer only writes snapshots from the leader. This server's own snapshots have a
+/// separate queue.
 const SOURCE: SnapshotSource = SnapshotSource::Received;
 
 /// The state that must be durable before Raft may act on it.
@@ -85,7 +95,8 @@ pub(super) enum LogRequest {
     RemoveExcess,
     /// Take the next step of the [repair](DurableStorage::repair) of corrupt files.
     Repair,
-    /// Write the id of the cluster that this server enters. An initial member first writes the cluster's first entry and term, which are given here.
+    /// Write the id of the cluster that this server enters. An initial member first writes the
+    /// cluster's first entry and term, which are given here.
     Enter(ClusterId, Option<(Entry, HardState)>),
     /// Write the Paxos acceptor state of a server that takes part in bootstrapping a cluster.
     Ballot(AcceptorState),
@@ -96,9 +107,11 @@ pub(super) enum LogRequest {
 pub(super) enum LogStep {
     /// Execute these ops in order. There is at least one.
     Write(Vec<DiskOp>),
-    /// Begin these ops, which create a spare segment, and continue without waiting. When they are done, call [`DurableStorage::spare_ready`].
+    /// Begin these ops, which create a spare segment, and continue without waiting. When they are
+    /// done, call [`DurableStorage::spare_ready`].
     PrepareSpare(Vec<DiskOp>),
-    /// Report through [`LogWriter::verified`] whether the received snapshot is complete, not corrupt, and the expected one.
+    /// Report through [`LogWriter::verified`] whether the received snapshot is complete, not
+    /// corrupt, and the expected one.
     Check(SnapshotMeta),
     /// Replace the contents of the store with the durable snapshot at this index.
     Load(Index),
@@ -132,9 +145,11 @@ pub enum SnapshotRejection {
 #[derive(Debug, Default)]
 pub(super) struct LogWriter {
     pub(super) queue: VecDeque<LogRequest>,
-    /// The remaining operations of the current request. Each is converted to disk ops only when it reaches the front, because those may depend on the effects of earlier operations.
+    /// The remaining operations of the current request. Each is converted to disk ops only when it
+    /// reaches the front, because those may depend on the effects of earlier operations.
     pending_ops: VecDeque<PendingLogOp>,
-    /// A snapshot whose last chunk was written. It is checked and installed after that chunk is acknowledged.
+    /// A snapshot whose last chunk was written. It is checked and installed after that chunk is
+    /// acknowledged.
     received: Option<SnapshotMeta>,
     /// The index of the snapshot whose chunk was written last.
     writing: Index,
@@ -142,7 +157,8 @@ pub(super) struct LogWriter {
     verifying: Option<SnapshotMeta>,
 }
 
-/// One operation of the current request. It results in at most one [`LogStep`]. The variant `Step` holds a finished step, which does not depend on the storage.
+/// One operation of the current request. It results in at most one [`LogStep`]. The variant `Step`
+/// holds a finished step, which does not depend on the storage.
 #[derive(Debug)]
 enum PendingLogOp {
     Append { hard_state: Option<HardState>, entries: Vec<Entry> },
@@ -163,7 +179,8 @@ enum PendingLogOp {
 }
 
 impl LogWriter {
-    /// Returns the next step, or `None` if the writer must wait for a request or a spare segment. The previous step must be done.
+    /// Returns the next step, or `None` if the writer must wait for a request or a spare segment.
+    /// The previous step must be done.
     ///
     /// # Panics
     /// When the result of a [`LogStep::Check`] is missing.
@@ -171,7 +188,8 @@ impl LogWriter {
         assert!(self.verifying.is_none(), "a received snapshot is being checked");
         loop {
             // Entries that do not fit into the existing files wait for a segment.
-            if let Some(PendingLogOp::Append { hard_state: None, entries }) = self.pending_ops.front()
+            if let Some(PendingLogOp::Append { hard_state: None, entries }) =
+                self.pending_ops.front()
                 && !entries.is_empty()
                 && storage.count_fitting(entries) == 0
             {
@@ -189,7 +207,8 @@ impl LogWriter {
         }
     }
 
-    /// Handles the result of a [`LogStep::Check`]: installs the received snapshot if it is valid, and otherwise drops it.
+    /// Handles the result of a [`LogStep::Check`]: installs the received snapshot if it is valid,
+    /// and otherwise drops it.
     ///
     /// # Panics
     /// When no snapshot is being checked.
@@ -208,7 +227,8 @@ impl LogWriter {
         }
     }
 
-    /// Drops the snapshot from the leader, because the disk has no space for a chunk. The log does not wait for free space here, because votes may be queued behind that chunk.
+    /// Drops the snapshot from the leader, because the disk has no space for a chunk. The log does
+    /// not wait for free space here, because votes may be queued behind that chunk.
     pub(super) fn snapshot_hit_full_disk(&mut self) {
         self.received = None;
         self.drop_snapshot(self.writing, SnapshotRejection::NoSpace);
@@ -221,10 +241,14 @@ impl LogWriter {
         self.queue.is_empty() && self.pending_ops.is_empty() && self.verifying.is_none()
     }
 
-    /// Returns a step that may provide a segment for the entries that wait for space. A queued truncation is executed early for that purpose. It stays in the queue, and has no effect the second time.
+    /// Returns a step that may provide a segment for the entries that wait for space. A queued
+    /// truncation is executed early for that purpose. It stays in the queue, and has no effect the
+    /// second time.
     fn make_space(&self, storage: &mut DurableStorage) -> Option<LogStep> {
         let truncation = self.queue.iter().find_map(|request| match request {
-            LogRequest::Truncate(first_retained) => write_step(storage.truncate_before(*first_retained)),
+            LogRequest::Truncate(first_retained) => {
+                write_step(storage.truncate_before(*first_retained))
+            }
             LogRequest::Persist(_)
             | LogRequest::RemoveExcess
             | LogRequest::Repair
@@ -236,7 +260,10 @@ impl LogWriter {
 
     /// Splits `request` into pending operations.
     fn begin(&mut self, request: LogRequest, storage: &DurableStorage) {
-        debug_assert!(self.pending_ops.is_empty(), "a request begins after the previous one is done");
+        debug_assert!(
+            self.pending_ops.is_empty(),
+            "a request begins after the previous one is done"
+        );
 
         match request {
             LogRequest::Persist(first) => {
@@ -248,9 +275,10 @@ impl LogWriter {
             }
             LogRequest::RemoveExcess => self.pending_ops.push_back(PendingLogOp::RemoveExcess),
             LogRequest::Repair => self.pending_ops.push_back(PendingLogOp::Repair),
-            LogRequest::Ballot(acceptor) => {
-                self.pending_ops.extend([PendingLogOp::Ballot(acceptor), PendingLogOp::Step(LogStep::BallotStored)])
-            }
+            LogRequest::Ballot(acceptor) => self.pending_ops.extend([
+                PendingLogOp::Ballot(acceptor),
+                PendingLogOp::Step(LogStep::BallotStored),
+            ]),
             LogRequest::Enter(cluster, first) => {
                 let (entry, hard_state) = first.clone().unzip();
                 self.pending_ops.extend([
@@ -264,7 +292,8 @@ impl LogWriter {
         self.pending_ops.push_back(PendingLogOp::PrepareSpare);
     }
 
-    /// Merges the queued requests that can share a write with `group`, and returns the result. If `group` fits into `allocated_bytes`, so does the result.
+    /// Merges the queued requests that can share a write with `group`, and returns the result. If
+    /// `group` fits into `allocated_bytes`, so does the result.
     fn take_group(&mut self, mut group: PersistRequest, allocated_bytes: usize) -> PersistRequest {
         let mut space_bytes = allocated_bytes.checked_sub(group.log_bytes()).unwrap_or(usize::MAX);
         while let Some(LogRequest::Persist(next)) = self.queue.front_mut()
@@ -291,7 +320,8 @@ impl LogWriter {
             }
             self.pending_ops.push_back(PendingLogOp::WriteSnapshot(chunk));
         }
-        self.pending_ops.extend([PendingLogOp::Step(LogStep::Persisted(number)), PendingLogOp::CheckSnapshot]);
+        self.pending_ops
+            .extend([PendingLogOp::Step(LogStep::Persisted(number)), PendingLogOp::CheckSnapshot]);
     }
 
     /// Converts a pending operation into a step. Returns `None` if there is nothing to execute.
@@ -301,11 +331,14 @@ impl LogWriter {
                 // Entries beyond the existing files stay pending until there is a segment for them.
                 let rest = entries.split_off(storage.count_fitting(&entries));
                 if !rest.is_empty() {
-                    self.pending_ops.push_front(PendingLogOp::Append { hard_state: None, entries: rest });
+                    self.pending_ops
+                        .push_front(PendingLogOp::Append { hard_state: None, entries: rest });
                 }
                 write_step(storage.append(hard_state, &entries))
             }
-            PendingLogOp::Truncate(first_retained) => write_step(storage.truncate_before(first_retained)),
+            PendingLogOp::Truncate(first_retained) => {
+                write_step(storage.truncate_before(first_retained))
+            }
             PendingLogOp::RemoveExcess => write_step(storage.remove_excess()),
             PendingLogOp::Repair => write_step(storage.repair()),
             PendingLogOp::JoinCluster(cluster) => write_step(storage.join_cluster(cluster)),
@@ -319,7 +352,9 @@ impl LogWriter {
                         self.received = chunk.last.then_some(chunk.meta).or(self.received.take());
                         write_step(ops)
                     }
-                    Err(error) => Some(LogStep::SnapshotRejected(index, SnapshotRejection::BadChunk(error))),
+                    Err(error) => {
+                        Some(LogStep::SnapshotRejected(index, SnapshotRejection::BadChunk(error)))
+                    }
                 }
             }
             PendingLogOp::CheckSnapshot => {
@@ -354,7 +389,9 @@ impl PersistRequest {
         self.entries.iter().map(Entry::log_bytes).sum()
     }
 
-    /// Returns whether `next` can join this group, which requires that its entries directly follow the group's. Snapshot chunks are written after the entries, so nothing can join a group that has some.
+    /// Returns whether `next` can join this group, which requires that its entries directly follow
+    /// the group's. Snapshot chunks are written after the entries, so nothing can join a group that
+    /// has some.
     fn can_merge(&self, next: &PersistRequest) -> bool {
         let adjacent = self.entries.last().zip(next.entries.first());
         self.snapshot_writes.is_empty()

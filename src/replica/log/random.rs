@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{LogRequest, LogStep, LogWriter, PersistRequest};
 use crate::prng::Prng;
 use crate::raft::{ReadyNumber, SnapshotWrite};
-use crate::storage::{BLOCK_BYTES, DiskOp, ServerIdentity, SnapshotSource, DurableStorage};
+use crate::storage::{BLOCK_BYTES, DiskOp, DurableStorage, ServerIdentity, SnapshotSource};
 use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 const SEEDS: u64 = 200;

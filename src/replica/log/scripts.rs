@@ -14,7 +14,7 @@ use test_each_file::test_each_path;
 use super::{LogRequest, LogStep, LogWriter, PersistRequest};
 use crate::raft::{ReadyNumber, SnapshotWrite};
 use crate::storage::{
-    BLOCK_BYTES, BlockWrite, DiskOp, FileName, ServerIdentity, SnapshotSource, DurableStorage,
+    BLOCK_BYTES, BlockWrite, DiskOp, DurableStorage, FileName, ServerIdentity, SnapshotSource,
 };
 use crate::types::{
     self, ClusterId, Entry, EntryBuilder, EntryKind, HardState, Index, LogSpace, NodeId,

@@ -70,7 +70,8 @@ pub struct BatchPosition {
     pub term: Term,
 }
 
-/// A batch of writes that a follower forwards. The leader logs the batch's id with it, so that the follower can recognize the batch in the log.
+/// A batch of writes that a follower forwards. The leader logs the batch's id with it, so that the
+/// follower can recognize the batch in the log.
 #[derive(Clone, PartialEq, Message)]
 pub struct ForwardedProposal {
     /// The only term in which the leader may append the batch.
@@ -98,7 +99,8 @@ pub struct ProposalReceipt {
     pub share_bytes: Option<u32>,
 }
 
-/// Additional status of a member, sent along with its [`SeedReport`]. It is a separate protobuf message because the encoding of the report cannot be extended.
+/// Additional status of a member, sent along with its [`SeedReport`]. It is a separate protobuf
+/// message because the encoding of the report cannot be extended.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct MemberCondition {
     /// The duration of a durable write if the disk is [slow](super::SlowComponents), or 0.
@@ -122,13 +124,15 @@ pub struct MemberCondition {
     /// The free space of the disk.
     #[prost(uint64, tag = "7")]
     pub free_disk_bytes: u64,
-    /// The number of the [reason](super::NotReadyReason) why the member is not ready, if there is one.
+    /// The number of the [reason](super::NotReadyReason) why the member is not ready, if there is
+    /// one.
     #[prost(uint32, optional, tag = "8")]
     pub not_ready_reason: Option<u32>,
     /// The member's Unix time when it sent this.
     #[prost(uint64, optional, tag = "9")]
     pub unix_ms: Option<u64>,
-    /// A lower bound on how far the receiver's clock is ahead of the sender's, as measured by the sender.
+    /// A lower bound on how far the receiver's clock is ahead of the sender's, as measured by the
+    /// sender.
     #[prost(uint64, tag = "10")]
     pub receiver_ahead_ms: u64,
     /// The warnings about the member's TLS certificates.
@@ -148,7 +152,8 @@ pub enum PeerMessage {
         /// Commands, encoded as in the body of an entry.
         commands: Bytes,
     },
-    /// Like [`PeerMessage::Forward`], but the follower learns the outcome from the log, and needs no response.
+    /// Like [`PeerMessage::Forward`], but the follower learns the outcome from the log, and needs
+    /// no response.
     Propose(ForwardedProposal),
     /// The leader has rejected a forwarded batch, or no longer knows its outcome.
     ForwardReply {
@@ -157,7 +162,8 @@ pub enum PeerMessage {
         /// The cause.
         failure: RequestFailure,
     },
-    /// The leader has appended a forwarded batch to its log. The follower responds to its clients when it applies the entry.
+    /// The leader has appended a forwarded batch to its log. The follower responds to its clients
+    /// when it applies the entry.
     Placed {
         /// The number of the batch.
         id: u64,
@@ -177,9 +183,11 @@ pub enum PeerMessage {
     Removed,
     /// Like [`PeerMessage::Removed`], for a removal through etcd's `MemberRemove`.
     RemovedByApi,
-    /// Like [`PeerMessage::Removed`], for a removal by the dead-server timeout. The receiver should join again as a new server.
+    /// Like [`PeerMessage::Removed`], for a removal by the dead-server timeout. The receiver should
+    /// join again as a new server.
     RemovedAsDead,
-    /// Like [`PeerMessage::Removed`], if a later server has had the receiver's name and address. The receiver should exit with a failure.
+    /// Like [`PeerMessage::Removed`], if a later server has had the receiver's name and address.
+    /// The receiver should exit with a failure.
     Replaced,
     /// The settings and the current state of the sender.
     PeerInfo(PeerInfo),
@@ -233,7 +241,8 @@ pub enum PeerMessage {
     Condition(Box<MemberCondition>),
     /// The leader asks for the hash of the store at this index.
     HashRequest(u64),
-    /// The response to [`PeerMessage::HashRequest`], or an unrequested report that the sender's store is corrupt.
+    /// The response to [`PeerMessage::HashRequest`], or an unrequested report that the sender's
+    /// store is corrupt.
     Hash(StoreHash),
     /// The leader's result of a comparison of the hashes.
     HashOutcome(HashCheckOutcome),
@@ -241,9 +250,11 @@ pub enum PeerMessage {
     Poll(u64),
     /// The response to the poll with this number.
     PollReply(u64),
-    /// A follower forwards an operator's request to finalize the upgrade, to the leader of this term.
+    /// A follower forwards an operator's request to finalize the upgrade, to the leader of this
+    /// term.
     Finalize(u64),
-    /// A member asks another one to count its clients' calls, and to send the result as [`PeerMessage::Usage`].
+    /// A member asks another one to count its clients' calls, and to send the result as
+    /// [`PeerMessage::Usage`].
     UsageRequest,
     /// The sender's latest statistics of its clients' calls, as an encoded `mokv.v1.TopResponse`.
     Usage(Bytes),
@@ -310,7 +321,8 @@ const USAGE: u8 = 32;
 const REMOVED_AS_DEAD: u8 = 33;
 const REPLACED: u8 = 34;
 
-/// The wire codes of the results that a delegated command can have, other than a transaction's response. Such a command has no puts, and has passed validation.
+/// The wire codes of the results that a delegated command can have, other than a transaction's
+/// response. Such a command has no puts, and has passed validation.
 const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
     (1, Ok(CommandEffect::Changed)),
     (2, Ok(CommandEffect::Unchanged)),
@@ -334,7 +346,8 @@ impl PeerMessage {
         matches!(self, PeerMessage::Raft(message) if message.is_urgent())
     }
 
-    /// Appends the message to `out` without the entries of a Raft append, and returns those entries. The caller must send their encoded bytes directly afterwards.
+    /// Appends the message to `out` without the entries of a Raft append, and returns those
+    /// entries. The caller must send their encoded bytes directly afterwards.
     pub fn encode_head(&self, out: &mut BytesMut) -> &[Entry] {
         let PeerMessage::Raft(message) = self else {
             self.encode(out);
@@ -366,7 +379,9 @@ impl PeerMessage {
             PeerMessage::Received(receipt) => encode_protobuf(RECEIVED, receipt, out),
             PeerMessage::Propose(proposal) => encode_protobuf(PROPOSE, proposal, out),
             PeerMessage::Leave { is_forced } => out.put_slice(&[LEAVE, u8::from(*is_forced)]),
-            PeerMessage::LazyCommit(allows_lazy_commit) => out.put_slice(&[LAZY_COMMIT, u8::from(*allows_lazy_commit)]),
+            PeerMessage::LazyCommit(allows_lazy_commit) => {
+                out.put_slice(&[LAZY_COMMIT, u8::from(*allows_lazy_commit)])
+            }
             PeerMessage::Remove { term, id, is_forced } => {
                 out.put_u8(REMOVE);
                 out.put_u64_le(term.0);
@@ -395,7 +410,9 @@ impl PeerMessage {
                 out.put_u64_le(*id);
                 out.put_slice(command);
             }
-            PeerMessage::DelegateResult { id, applied } => encode_delegate_result(*id, applied, out),
+            PeerMessage::DelegateResult { id, applied } => {
+                encode_delegate_result(*id, applied, out)
+            }
             PeerMessage::Alarms(alarms) => {
                 out.put_u8(ALARMS);
                 out.put_slice(&alarms.to_bytes());
@@ -418,7 +435,8 @@ impl PeerMessage {
     /// Decodes one message that fills `bytes`.
     ///
     /// # Errors
-    /// When the bytes are not a valid message of this release. The frames of a link have checksums, so the sender then runs another release or is faulty.
+    /// When the bytes are not a valid message of this release. The frames of a link have checksums,
+    /// so the sender then runs another release or is faulty.
     pub fn decode(mut bytes: Bytes) -> Result<PeerMessage, PeerMessageError> {
         let message = match bytes.try_get_u8()? {
             RAFT => return Ok(PeerMessage::Raft(raft::wire::decode(bytes)?)),
@@ -431,7 +449,8 @@ impl PeerMessage {
                 let id = bytes.try_get_u64_le()?;
                 let code = bytes.try_get_u8()?;
                 bytes.try_get_u64_le()?;
-                let failure = RequestFailure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?;
+                let failure =
+                    RequestFailure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?;
                 PeerMessage::ForwardReply { id, failure }
             }
             PLACED => {
@@ -439,7 +458,10 @@ impl PeerMessage {
                 let index = Index(bytes.try_get_u64_le()?);
                 let term = Term(bytes.try_get_u64_le()?);
                 let position = bytes.try_get_u32_le()?;
-                PeerMessage::Placed { id, batch_position: BatchPosition { index, term, command_offset: position } }
+                PeerMessage::Placed {
+                    id,
+                    batch_position: BatchPosition { index, term, command_offset: position },
+                }
             }
             RECEIVED => PeerMessage::Received(Message::decode(&mut bytes)?),
             PROPOSE => decode_proposal(&mut bytes)?,
@@ -471,10 +493,13 @@ impl PeerMessage {
                 return Ok(PeerMessage::Delegate { id: bytes.try_get_u64_le()?, command: bytes });
             }
             DELEGATE_RESULT => decode_delegate_result(&mut bytes)?,
-            ALARMS => PeerMessage::Alarms(CapacityAlarms::from_bytes(bytes.try_get_u16()?.to_be_bytes())),
+            ALARMS => {
+                PeerMessage::Alarms(CapacityAlarms::from_bytes(bytes.try_get_u16()?.to_be_bytes()))
+            }
             LOG_SPACE => {
                 let log_space = bytes.try_get_u8()?;
-                let known = LogSpace::from_repr(log_space.into()).ok_or(PeerMessageError::Tag(log_space))?;
+                let known = LogSpace::from_repr(log_space.into())
+                    .ok_or(PeerMessageError::Tag(log_space))?;
                 PeerMessage::LogSpace(known)
             }
             HASH_REQUEST => PeerMessage::HashRequest(Message::decode(&mut bytes)?),
@@ -509,7 +534,11 @@ fn decode_peer_info(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> 
     peer_info.map(PeerMessage::PeerInfo).ok_or(PeerMessageError::Urls)
 }
 
-fn encode_placed(id: u64, BatchPosition { index, term, command_offset: position }: &BatchPosition, out: &mut BytesMut) {
+fn encode_placed(
+    id: u64,
+    BatchPosition { index, term, command_offset: position }: &BatchPosition,
+    out: &mut BytesMut,
+) {
     out.put_u8(PLACED);
     [id, index.0, term.0].into_iter().for_each(|number| out.put_u64_le(number));
     out.put_u32_le(*position);
@@ -517,7 +546,8 @@ fn encode_placed(id: u64, BatchPosition { index, term, command_offset: position 
 
 fn encode_progress(members: &[MemberProgress], out: &mut BytesMut) {
     out.put_u8(PROGRESS);
-    let numbers = members.iter().flat_map(|member| [member.id.0, member.match_index.0, member.silent_ms]);
+    let numbers =
+        members.iter().flat_map(|member| [member.id.0, member.match_index.0, member.silent_ms]);
     numbers.for_each(|number| out.put_u64_le(number));
 }
 
@@ -532,7 +562,15 @@ fn decode_progress(bytes: &mut Bytes) -> PeerMessage {
 }
 
 fn encode_report(report: &MemberStatusReport, out: &mut BytesMut) {
-    let MemberStatusReport { role, alarms, applied, memory_bytes, max_memory_bytes, traffic, version } = report;
+    let MemberStatusReport {
+        role,
+        alarms,
+        applied,
+        memory_bytes,
+        max_memory_bytes,
+        traffic,
+        version,
+    } = report;
     let buckets = &traffic.buckets[..traffic.buckets.len().min(u8::MAX.into())];
     out.put_slice(&[REPORT, *role as u8]);
     out.put_slice(&alarms.to_bytes());
@@ -551,7 +589,11 @@ fn decode_report(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
     let max_memory_bytes = number()?;
     let mut traffic = TrafficStats { at_ms: number()?, buckets: Vec::new() };
     for _ in 0..count {
-        traffic.buckets.push(LatencyBucket { max_us: number()?, reads: number()?, writes: number()? });
+        traffic.buckets.push(LatencyBucket {
+            max_us: number()?,
+            reads: number()?,
+            writes: number()?,
+        });
     }
     let version = bytes.split_to(bytes.len().min(u8::MAX.into()));
     Ok(PeerMessage::Report(Box::new(MemberStatusReport {
@@ -565,7 +607,11 @@ fn decode_report(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
     })))
 }
 
-fn encode_delegate_result(id: u64, ApplyOutcome { revision, result }: &ApplyOutcome, out: &mut BytesMut) {
+fn encode_delegate_result(
+    id: u64,
+    ApplyOutcome { revision, result }: &ApplyOutcome,
+    out: &mut BytesMut,
+) {
     out.put_u8(DELEGATE_RESULT);
     out.put_u64_le(id);
     out.put_u64_le(revision.0);
@@ -573,7 +619,8 @@ fn encode_delegate_result(id: u64, ApplyOutcome { revision, result }: &ApplyOutc
         out.put_u8(0);
         out.put_slice(&encode_response(response));
     } else {
-        // A result has no code only if a faulty peer has delegated a command that must not be delegated.
+        // A result has no code only if a faulty peer has delegated a command that must not be
+        // delegated.
         let known = RESULTS.iter().find(|(_, known)| known == result);
         out.put_u8(known.map_or(u8::MAX, |(code, _)| *code));
     }
@@ -609,7 +656,10 @@ mod tests {
                 applied: Index(applied),
                 memory_bytes,
                 max_memory_bytes,
-                traffic: TrafficStats { at_ms, buckets: vec![LatencyBucket { max_us, reads, writes }; count] },
+                traffic: TrafficStats {
+                    at_ms,
+                    buckets: vec![LatencyBucket { max_us, reads, writes }; count],
+                },
                 version,
             }))
         })
@@ -623,7 +673,11 @@ mod tests {
             (any::<u64>(), proptest::sample::select(RequestFailure::VARIANTS))
                 .prop_map(|(id, failure)| PeerMessage::ForwardReply { id, failure }),
             any::<(u64, u64, u64, u32)>().prop_map(|(id, index, term, position)| {
-                let batch_position = BatchPosition { index: Index(index), term: Term(term), command_offset: position };
+                let batch_position = BatchPosition {
+                    index: Index(index),
+                    term: Term(term),
+                    command_offset: position,
+                };
                 PeerMessage::Placed { id, batch_position }
             }),
             any::<bool>().prop_map(|is_forced| PeerMessage::Leave { is_forced }),
@@ -640,7 +694,12 @@ mod tests {
             any::<u64>().prop_map(PeerMessage::PollReply),
             any::<u64>().prop_map(PeerMessage::Finalize),
             any::<[u64; 3]>().prop_map(|[term, origin, number]| {
-                PeerMessage::Propose(ForwardedProposal { term, origin, number, commands: "commands".into() })
+                PeerMessage::Propose(ForwardedProposal {
+                    term,
+                    origin,
+                    number,
+                    commands: "commands".into(),
+                })
             }),
             Just(PeerMessage::Removed),
             Just(PeerMessage::Replaced),
@@ -652,7 +711,8 @@ mod tests {
             Just(PeerMessage::Usage("report".into())),
             any_report(),
             any::<(u64, Option<u64>)>().prop_map(|(data_bytes, slow_peer)| {
-                let condition = MemberCondition { data_bytes, slow_peer, ..MemberCondition::default() };
+                let condition =
+                    MemberCondition { data_bytes, slow_peer, ..MemberCondition::default() };
                 PeerMessage::Condition(Box::new(condition))
             }),
             (any::<[u64; 3]>(), 0..=MAX_MEMBERS).prop_map(|([id, index, silent_ms], count)| {
@@ -662,12 +722,18 @@ mod tests {
             }),
             any::<u64>().prop_map(|id| PeerMessage::Delegate { id, command: "command".into() }),
             (any::<u64>(), 0..=RESULTS.len()).prop_map(|(id, at)| {
-                let result =
-                    RESULTS.get(at).map_or(Ok(CommandEffect::Txn(Box::default())), |it| it.1.clone());
-                PeerMessage::DelegateResult { id, applied: ApplyOutcome { revision: Revision(7), result } }
+                let result = RESULTS
+                    .get(at)
+                    .map_or(Ok(CommandEffect::Txn(Box::default())), |it| it.1.clone());
+                PeerMessage::DelegateResult {
+                    id,
+                    applied: ApplyOutcome { revision: Revision(7), result },
+                }
             }),
             [0..3u8, 0..2].prop_map(|bytes| PeerMessage::Alarms(CapacityAlarms::from_bytes(bytes))),
-            (0..4usize).prop_map(|log_space| PeerMessage::LogSpace(LogSpace::from_repr(log_space).unwrap())),
+            (0..4usize).prop_map(|log_space| PeerMessage::LogSpace(
+                LogSpace::from_repr(log_space).unwrap()
+            )),
         ]
     }
 

@@ -1,6 +1,9 @@
-//! Pins the exact bytes that released servers exchange. A round-trip test is not enough, because it still passes if the encoder and the decoder change together.
+//! Pins the exact bytes that released servers exchange. A round-trip test is not enough, because it
+//! still passes if the encoder and the decoder change together.
 //!
-//! Never change an existing row. A new variant does not compile without a row, and a new field gets its default value here. Each word of the expected bytes is hexadecimal, `#N` for a little-endian u64, or `'TEXT`.
+//! Never change an existing row. A new variant does not compile without a row, and a new field gets
+//! its default value here. Each word of the expected bytes is hexadecimal, `#N` for a little-endian
+//! u64, or `'TEXT`.
 
 use std::fmt::Debug;
 
@@ -9,13 +12,15 @@ use crate::proto::etcdserverpb::TxnResponse;
 use crate::raft::LogPosition;
 use crate::replica::NotReadyReason;
 use crate::types::{
-    AcceptorState, PaxosBallot, MemberChangeKind, MemberChangeError, ClusterId, Configuration, RestoredState, CorruptionAlarm,
-    Entry, ClusterProposal, HealDecision, HealReply, HealRequest, DiscoveredMember, ClusterMember, JoinedState,
-    PredecessorLog, RestoredCopy, MemberList, SearchingState, MemberEntry, ServerDescription, LifecycleState, SnapshotMeta,
-    DiscoveryReply, DiscoveryRequest,
+    AcceptorState, ClusterId, ClusterMember, ClusterProposal, Configuration, CorruptionAlarm,
+    DiscoveredMember, DiscoveryReply, DiscoveryRequest, Entry, HealDecision, HealReply,
+    HealRequest, JoinedState, LifecycleState, MemberChangeError, MemberChangeKind, MemberEntry,
+    MemberList, PaxosBallot, PredecessorLog, RestoredCopy, RestoredState, SearchingState,
+    ServerDescription, SnapshotMeta,
 };
 
-/// Returns pairs of a value and its expected encoding. Compiles only if the values cover all variants of the type.
+/// Returns pairs of a value and its expected encoding. Compiles only if the values cover all
+/// variants of the type.
 macro_rules! each_variant {
     ($type:ident: $($variant:ident $(($($values:tt)*))? $({$($fields:tt)*})? => $pin:expr,)*) => {{
         #[allow(unreachable_patterns, reason = "a variant may have several rows")]
@@ -73,14 +78,18 @@ fn each_peer_message_has_its_released_bytes() {
     let term = Term(2);
     let index = Index(3);
     let revision = Revision(4);
-    let txn = CommandEffect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
+    let txn =
+        CommandEffect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
     let report = MemberStatusReport {
         role: ServerRole::Leader,
         alarms: CapacityAlarms { memory: true, quota: false, disk: false },
         applied: index,
         memory_bytes: 4,
         max_memory_bytes: 5,
-        traffic: TrafficStats { at_ms: 6, buckets: vec![LatencyBucket { max_us: 7, reads: 8, writes: 9 }] },
+        traffic: TrafficStats {
+            at_ms: 6,
+            buckets: vec![LatencyBucket { max_us: 7, reads: 8, writes: 9 }],
+        },
         version: "0.4.0".into(),
     };
     let condition = MemberCondition {
@@ -220,7 +229,10 @@ fn each_result_of_a_delegated_command_has_its_released_code() {
     ];
     for (code, result) in rows {
         let applied = ApplyOutcome { revision: Revision(2), result };
-        check_message(PeerMessage::DelegateResult { id: 1, applied }, &format!("0c #1 #2 {code:02x}"));
+        check_message(
+            PeerMessage::DelegateResult { id: 1, applied },
+            &format!("0c #1 #2 {code:02x}"),
+        );
     }
 }
 
@@ -286,15 +298,30 @@ fn each_state_of_a_server_has_its_released_bytes() {
     let acceptor = Some(AcceptorState {
         promised: PaxosBallot { round: 3, node: 4 },
         accepted: PaxosBallot { round: 1, node: 2 },
-        entry: Some(ClusterProposal { cluster: 5, configuration: bytes(SOLE_VOTER), origin: 6, state }),
+        entry: Some(ClusterProposal {
+            cluster: 5,
+            configuration: bytes(SOLE_VOTER),
+            origin: 6,
+            state,
+        }),
     });
     let initial_member = format!(
         "6201 'c 6a52 0a0b 0803 11 #4 120b 0801 11 #2
          1a36 09 #5 1213 {SOLE_VOTER} 19 #6 220d 09 #1 1002 1803"
     );
-    let copy = RestoredCopy { origin: 2, state, member_names: texts("n"), etcd_id: Some(4), member_entry: None };
-    let listed =
-        DiscoveredMember { name: "n".into(), addrs: texts("a"), is_voter: true, is_reservation: false };
+    let copy = RestoredCopy {
+        origin: 2,
+        state,
+        member_names: texts("n"),
+        etcd_id: Some(4),
+        member_entry: None,
+    };
+    let listed = DiscoveredMember {
+        name: "n".into(),
+        addrs: texts("a"),
+        is_voter: true,
+        is_reservation: false,
+    };
     let reserved = DiscoveredMember { is_reservation: true, ..DiscoveredMember::default() };
     let empty = SearchingState::default;
 

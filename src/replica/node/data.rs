@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::Replica;
 use crate::raft::{ApplyLimit, LeaderHealth, SnapshotRead};
-use crate::replica::action::{ReplicaAction, DiskQueue, ReplicaEvent};
+use crate::replica::action::{DiskQueue, ReplicaAction, ReplicaEvent};
 use crate::replica::capacity::{MemoryPressure, MemoryUsage};
 use crate::replica::disk::SnapshotLoadStep;
 use crate::replica::file_read::{FileRead, ReadPurpose};
@@ -14,9 +14,10 @@ use crate::replica::log::{LogStep, SnapshotRejection};
 use crate::replica::status::CatchUpStage;
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, decode_extent};
 use crate::store::{ReaderKind, StoreView};
-use crate::types::{StoreFormat, HashCheckOutcome, Index, LogSpace, Revision, SnapshotMeta};
+use crate::types::{HashCheckOutcome, Index, LogSpace, Revision, SnapshotMeta, StoreFormat};
 
-/// The time for which this server accepts no snapshot from the leader after it has rejected one. If the disk had no space for that snapshot, an immediate retry would fail too.
+/// The time for which this server accepts no snapshot from the leader after it has rejected one. If
+/// the disk had no space for that snapshot, an immediate retry would fail too.
 const SNAPSHOT_RETRY_PAUSE_MS: u64 = 5_000;
 
 impl<R> Replica<R> {
@@ -37,7 +38,8 @@ impl<R> Replica<R> {
                     self.raft.persisted(number, now_ms);
                 }
                 LogStep::SnapshotRejected(index, rejection) => {
-                    // After a snapshot is dropped, its chunks that were already in flight fail with `NotBegun`. Those are not worth logging.
+                    // After a snapshot is dropped, its chunks that were already in flight fail with
+                    // `NotBegun`. Those are not worth logging.
                     if rejection != SnapshotRejection::BadChunk(SnapshotWriteError::NotBegun) {
                         self.event(ReplicaEvent::SnapshotRejected(rejection));
                     }
@@ -72,7 +74,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a write that failed because the disk is full. A server that is still healing cannot complete that, and stops.
+    /// Handles a write that failed because the disk is full. A server that is still healing cannot
+    /// complete that, and stops.
     pub(super) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
         if self.membership.join_state.is_healing()
             && !self.membership.leave_tracker.has_left()
@@ -80,10 +83,16 @@ impl<R> Replica<R> {
         {
             self.output.push(ReplicaAction::NoSpaceToHeal);
         }
-        self.persistence.write_hit_full_disk(queue, op, self.applier.store_mut(), &mut self.output, now_ms);
+        self.persistence.write_hit_full_disk(
+            queue,
+            op,
+            self.applier.store_mut(),
+            &mut self.output,
+            now_ms,
+        );
     }
 
-    /// Handles the result of an [`ReplicaAction::Read`].
+    /// Handles the result of a [`ReplicaAction::Read`].
     pub(super) fn file_read(&mut self, read: FileRead, result: io::Result<Bytes>, now_ms: u64) {
         match read.purpose {
             ReadPurpose::Chunk(request) => self.persistence.chunk_read(
@@ -95,7 +104,9 @@ impl<R> Replica<R> {
             ),
             ReadPurpose::Load => self.snapshot_chunk_loaded(result, now_ms),
             ReadPurpose::Scan(extent) => {
-                match decode_extent(&extent, result).map(|entries| self.applier.scan_entries(&entries)) {
+                match decode_extent(&extent, result)
+                    .map(|entries| self.applier.scan_entries(&entries))
+                {
                     Ok(Some(next)) => self.persistence.read_entries_to_scan(next, &mut self.output),
                     Ok(None) => self.persistence.continue_loading(&mut self.output),
                     Err(error) => self.output.push(ReplicaAction::Fail(error)),
@@ -108,7 +119,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns which committed entries Raft may pass to the store now: none, the locally durable ones, or all.
+    /// Returns which committed entries Raft may pass to the store now: none, the locally durable
+    /// ones, or all.
     pub(super) fn apply_limit(&self) -> ApplyLimit {
         if self.applier.is_full() {
             ApplyLimit::Nothing
@@ -119,16 +131,19 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether committed entries may be applied before they are durable on this server (`disk/unsynced.rs`).
+    /// Returns whether committed entries may be applied before they are durable on this server
+    /// (`disk/unsynced.rs`).
     fn may_apply_ahead(&self) -> bool {
-        // A stopping server that has no requests left stops applying ahead, so that its disk catches up with the store.
+        // A stopping server that has no requests left stops applying ahead, so that its disk
+        // catches up with the store.
         let is_done = self.is_stopping() && self.requests.is_empty();
         !is_done
             && self.persistence.is_healthy()
             && self.persistence.unsynced_fit(self.log_memory_bytes())
     }
 
-    /// Transfers leadership if writes keep waiting for this leader's disk, although a majority has stored them.
+    /// Transfers leadership if writes keep waiting for this leader's disk, although a majority has
+    /// stored them.
     pub(super) fn transfer_if_disk_is_bottleneck(&mut self, now_ms: u64) {
         // A full disk is handled separately, in `capacity/log_space.rs`.
         let is_bottleneck = self.is_leader()
@@ -144,14 +159,19 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Applies the backlog until the work budget is spent, and responds to the requests that waited for it.
+    /// Applies the backlog until the work budget is spent, and responds to the requests that waited
+    /// for it.
     pub(super) fn apply_backlog(&mut self, now_ms: u64) {
         self.applier.continue_sorting(self.config.tuning.apply_work, now_ms);
         while self.applier.poll_budget(self.config.tuning.apply_work, now_ms)
             && !self.waits_for_snapshot()
         {
             let progress = self.applier.apply_next(&mut self.requests, context!(self));
-            self.persistence.record_applied(progress.commands, progress.work, progress.entry.as_ref());
+            self.persistence.record_applied(
+                progress.commands,
+                progress.work,
+                progress.entry.as_ref(),
+            );
             if progress.entry.is_none() {
                 return;
             }
@@ -166,7 +186,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Serves the reads whose read index is applied. If recovery has deferred sorting the keys, starts that sort instead, once it is needed.
+    /// Serves the reads whose read index is applied. If recovery has deferred sorting the keys,
+    /// starts that sort instead, once it is needed.
     pub(super) fn serve_reads(&mut self) {
         let applied = self.applier.applied().index;
         if self.store().has_sorted_index() {
@@ -182,7 +203,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Keeps a store that is being recovered within the memory limit by dropping history, or logs a warning.
+    /// Keeps a store that is being recovered within the memory limit by dropping history, or logs a
+    /// warning.
     fn fit_history(&mut self) {
         if !self.has_caught_up()
             && let Some(first) = self.applier.fit_history(&self.capacity, context!(self))
@@ -191,7 +213,9 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether apply must wait for the running snapshot because memory is exceeded. The snapshot pins overwritten values that it has not read yet, so applying more would need more memory.
+    /// Returns whether apply must wait for the running snapshot because memory is exceeded. The
+    /// snapshot pins overwritten values that it has not read yet, so applying more would need more
+    /// memory.
     fn waits_for_snapshot(&self) -> bool {
         self.persistence.is_snapshotting() && self.memory_pressure() == MemoryPressure::Exceeded
     }
@@ -210,14 +234,17 @@ impl<R> Replica<R> {
             self.applier.require_order();
         }
         self.applier.drop_delete_events(self.storage().log_space(), &self.capacity, &self.config);
-        if let Some((view, encoder)) = self.open_snapshot(ReaderKind::Snapshot, StoreFormat::LATEST) {
+        if let Some((view, encoder)) = self.open_snapshot(ReaderKind::Snapshot, StoreFormat::LATEST)
+        {
             self.applier.trace_hash(&mut self.output);
             let meta = self.applier.applied().clone();
             self.persistence.begin_snapshot(meta, view, encoder, &mut self.output, now_ms);
         }
     }
 
-    /// Opens a view of the store as of the last applied entry, and an encoder for its pages. The encoder uses the store's format, or `latest` if that is older. Returns `None` if no consistent view is possible right now, for example in the middle of an entry.
+    /// Opens a view of the store as of the last applied entry, and an encoder for its pages. The
+    /// encoder uses the store's format, or `latest` if that is older. Returns `None` if no
+    /// consistent view is possible right now, for example in the middle of an entry.
     pub fn open_snapshot(
         &mut self,
         reader: ReaderKind,
@@ -238,7 +265,8 @@ impl<R> Replica<R> {
         self.persistence.continue_snapshot(store, &mut self.raft, &mut self.output, now_ms);
     }
 
-    /// Reads a chunk of a snapshot for a follower. The read is held back while the members' stores differ and no hash has a majority.
+    /// Reads a chunk of a snapshot for a follower. The read is held back while the members' stores
+    /// differ and no hash has a majority.
     pub(super) fn read_chunk(&mut self, request: SnapshotRead) {
         if let Some(request) = self.applier.admit_chunk(request) {
             self.persistence.read_chunk(request, &self.config.tuning.snapshots, &mut self.output);
@@ -251,7 +279,8 @@ impl<R> Replica<R> {
         self.applier.check_own_hash(outcome, &mut self.output);
     }
 
-    /// Drives the checks for corruption in the files, and for differences between the members' stores.
+    /// Drives the checks for corruption in the files, and for differences between the members'
+    /// stores.
     pub(super) fn check_for_corruption(&mut self, now_ms: u64) {
         self.persistence.scrub_files(&self.config, &mut self.output, now_ms);
         let outcome = self.applier.compare_stores(&self.requests, context!(self), now_ms);
@@ -266,7 +295,8 @@ impl<R> Replica<R> {
         self.persistence.load_snapshot(index, &mut self.output);
     }
 
-    /// Loads a chunk of a snapshot file into the store, and requests the next one unless the load must wait.
+    /// Loads a chunk of a snapshot file into the store, and requests the next one unless the load
+    /// must wait.
     fn snapshot_chunk_loaded(&mut self, result: io::Result<Bytes>, now_ms: u64) {
         let load = |part| self.applier.load(part, &self.config, &mut self.output);
         match self.persistence.load_chunk(result, load) {
@@ -283,7 +313,8 @@ impl<R> Replica<R> {
         self.continue_log(now_ms);
     }
 
-    /// Returns the progress of this server while it loads its data or catches up, and otherwise `None`.
+    /// Returns the progress of this server while it loads its data or catches up, and otherwise
+    /// `None`.
     #[must_use]
     pub fn catch_up(&self) -> Option<CatchUpStage> {
         let is_behind = self.leadership.leader.is_some() && !self.is_caught_up_with_leader();
@@ -292,22 +323,27 @@ impl<R> Replica<R> {
         snapshot.or(is_behind.then_some(CatchUpStage::Applying(self.applier.applied().index)))
     }
 
-    /// Returns whether loading a snapshot from the leader must pause, because the memory is full and the replaced store is not freed yet. While the new store is still small, loading continues.
+    /// Returns whether loading a snapshot from the leader must pause, because the memory is full
+    /// and the replaced store is not freed yet. While the new store is still small, loading
+    /// continues.
     fn is_load_ahead(&self) -> bool {
         let pressure = self.capacity.pressure(MemoryUsage::of(self.store(), &self.raft, false));
         self.is_loading() && self.raft.is_installing() && pressure >= MemoryPressure::Full
     }
 
-    /// Completes the installation of a snapshot from the leader, which is now durable and loaded into the store.
+    /// Completes the installation of a snapshot from the leader, which is now durable and loaded
+    /// into the store.
     fn snapshot_installed(&mut self, meta: SnapshotMeta, now_ms: u64) {
-        // The snapshot may cover entries that this server's clients wait for. Those are never applied one by one here, so their outcome is unknown.
+        // The snapshot may cover entries that this server's clients wait for. Those are never
+        // applied one by one here, so their outcome is unknown.
         self.requests.fail_writes_in_flight(&mut self.output);
         self.persistence.snapshot_installed();
         self.applier.snapshot_installed(&meta, &mut self.output);
         self.raft.snapshot_installed(meta, now_ms);
     }
 
-    /// Returns whether background work is in progress that will complete on its own and may free memory.
+    /// Returns whether background work is in progress that will complete on its own and may free
+    /// memory.
     pub(super) fn is_freeing_memory(&self) -> bool {
         self.persistence.is_snapshotting()
             || self.applier.is_trimming()
@@ -315,7 +351,8 @@ impl<R> Replica<R> {
             || self.is_loading()
     }
 
-    /// Frees disk space and memory by the steps that need no entry in the log, and reports shortages to the peers.
+    /// Frees disk space and memory by the steps that need no entry in the log, and reports
+    /// shortages to the peers.
     pub(super) fn reclaim_space(&mut self, now_ms: u64) {
         self.peers.expire_log_space_reports(now_ms);
 
@@ -328,10 +365,10 @@ impl<R> Replica<R> {
         self.capacity.report_space(log_space, context!(self), now_ms);
         self.check_quota();
 
-        // The leader shortens the history by the memory that snapshots and backups pin on any member.
+        // The leader shortens the history by the memory that snapshots and backups pin on any
+        // member.
         let pinned_bytes = self.capacity.update_pinned_bytes(self.applier.store(), &self.peers);
-        if std::mem::replace(&mut self.peers.own_info.pinned_bytes, pinned_bytes) != pinned_bytes
-        {
+        if std::mem::replace(&mut self.peers.own_info.pinned_bytes, pinned_bytes) != pinned_bytes {
             self.announce_peer_info();
         }
 
@@ -352,7 +389,8 @@ impl<R> Replica<R> {
     }
 
     fn check_quota(&mut self) {
-        // The quota is enforced once the store has been within it. A store that replays its log passes through old, smaller sizes, which must not count.
+        // The quota is enforced once the store has been within it. A store that replays its log
+        // passes through old, smaller sizes, which must not count.
         let is_current = self.has_caught_up()
             || self.is_leader() && self.applier.applied().term == self.leadership.term;
         if is_current && !self.applier.is_within_entry() {
@@ -360,11 +398,14 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the first revision from which a watch can still be resumed at another member in the near future. The leader may compact meanwhile, so this is later than the store's first event if a compaction is nearly due.
+    /// Returns the first revision from which a watch can still be resumed at another member in the
+    /// near future. The leader may compact meanwhile, so this is later than the store's first event
+    /// if a compaction is nearly due.
     #[must_use]
     pub fn first_resumable_revision(&self, now_ms: u64) -> Revision {
-        let limit_bytes =
-            self.peers.lowest_memory_limit_bytes(self.raft.configuration(), self.config.max_memory_bytes);
+        let limit_bytes = self
+            .peers
+            .lowest_memory_limit_bytes(self.raft.configuration(), self.config.max_memory_bytes);
         let forecast =
             self.applier.forecast_compaction(limit_bytes, &self.capacity, &self.config, now_ms);
         forecast.max(self.store().first_event())

@@ -1,12 +1,13 @@
-//! Connects gossip to the replica: dispatches incoming datagrams and push-pull exchanges to gossip or to membership, and executes the effects of gossip.
+//! Connects gossip to the replica: dispatches incoming datagrams and push-pull exchanges to gossip
+//! or to membership, and executes the effects of gossip.
 
 use bytes::Bytes;
 
 use super::Replica;
-use crate::gossip::{self, PacketError, GossipState};
+use crate::gossip::{self, GossipState, PacketError};
 use crate::replica::action::{ReplicaAction, ReplicaEvent};
 use crate::replica::lifecycle::membership::healing::{self, HealSource};
-use crate::types::{Index, PushPullRequest, DiscoveryReply};
+use crate::types::{DiscoveryReply, Index, PushPullRequest};
 
 impl<R> Replica<R> {
     /// Executes the effects of gossip, and refreshes the peer links if a member changed.
@@ -35,12 +36,16 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Logs a warning if `other` is a live server with this server's name. A server at the same address is ignored, because it is an earlier incarnation of this one.
+    /// Logs a warning if `other` is a live server with this server's name. A server at the same
+    /// address is ignored, because it is an earlier incarnation of this one.
     fn report_duplicate_name(&mut self, other: &gossip::GossipMember) {
         let local = &self.config.gossip.identity;
         let is_other = other.id != self.id && other.peer_addr != local.peer_addr;
         if is_other && other.state == GossipState::Alive && other.name == local.name {
-            self.event(ReplicaEvent::DuplicateName { name: other.name.clone(), at: other.peer_addr.clone() });
+            self.event(ReplicaEvent::DuplicateName {
+                name: other.name.clone(),
+                at: other.peer_addr.clone(),
+            });
         }
     }
 
@@ -53,12 +58,14 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a push-pull request: a peer's full gossip state, a request to heal, or a query for bootstrapping. Returns the reply, or `None` to reject the request.
+    /// Handles a push-pull request: a peer's full gossip state, a request to heal, or a query for
+    /// bootstrapping. Returns the reply, or `None` to reject the request.
     pub fn push_pull_request(&mut self, from: String, bytes: &[u8], now_ms: u64) -> Option<Bytes> {
         match PushPullRequest::decode(bytes) {
             PushPullRequest::State(request) => {
-                let reply =
-                    self.with_membership(now_ms, |membership, cx| membership.handle_request(&request, cx));
+                let reply = self.with_membership(now_ms, |membership, cx| {
+                    membership.handle_request(&request, cx)
+                });
                 Some(reply.into_bytes())
             }
             PushPullRequest::Heal(request) => {
@@ -87,8 +94,9 @@ impl<R> Replica<R> {
             return self.membership.handle_failed_request(&from);
         };
         if let Some(reply) = DiscoveryReply::from_bytes(&bytes) {
-            return self
-                .with_membership(now_ms, |membership, cx| membership.handle_response(&from, reply, cx));
+            return self.with_membership(now_ms, |membership, cx| {
+                membership.handle_response(&from, reply, cx)
+            });
         }
 
         match self.gossip.handle_push_pull_reply(&bytes, now_ms) {

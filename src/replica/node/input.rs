@@ -7,22 +7,27 @@ use crate::replica::apply::reject_unknown_format;
 use crate::replica::capacity::log_space_received;
 use crate::replica::input::ReplicaInput;
 use crate::replica::message::PeerMessage;
-use crate::types::{StoreFormat, Index, NodeId, PeerInfo};
+use crate::types::{Index, NodeId, PeerInfo, StoreFormat};
 
 impl<R> Replica<R> {
-    /// Handles an input. The caller must then call [`advance`](Replica::advance), which processes its consequences.
+    /// Handles an input. The caller must then call [`advance`](Replica::advance), which processes
+    /// its consequences.
     pub fn input(&mut self, input: ReplicaInput, now_ms: u64) {
         match input {
             ReplicaInput::Message(from, body) => {
                 self.detect_pause(now_ms);
                 match PeerMessage::decode(body) {
-                    Ok(PeerMessage::PeerInfo(peer_info)) => self.peer_info_received(from, peer_info),
+                    Ok(PeerMessage::PeerInfo(peer_info)) => {
+                        self.peer_info_received(from, peer_info)
+                    }
                     _ if self.peers.is_outdated(from) => {}
                     Ok(message) => self.handle_message(from, message, now_ms),
                     Err(error) => self.output.report_bad_message(from, &error, now_ms),
                 }
             }
-            ReplicaInput::Receiving(peer, since_ms) => self.partial_message_received(peer, since_ms, now_ms),
+            ReplicaInput::Receiving(peer, since_ms) => {
+                self.partial_message_received(peer, since_ms, now_ms)
+            }
             ReplicaInput::DialRefused(peer) => {
                 self.membership.fencing.record_dial(peer, &mut self.raft);
                 self.detect_pause(now_ms);
@@ -31,16 +36,18 @@ impl<R> Replica<R> {
             ReplicaInput::DialFailed(peer) => {
                 self.with_membership(now_ms, |membership, cx| membership.dial_failed(peer, cx))
             }
-            ReplicaInput::Fenced(peer, successor) => self.with_membership(now_ms, |membership, cx| {
-                membership.handle_fencing_response(peer, successor, cx)
-            }),
-            ReplicaInput::ForeignDial(dial) => {
-                self.with_membership(now_ms, |membership, cx| membership.handle_foreign_dial(dial, cx))
-            }
+            ReplicaInput::Fenced(peer, successor) => self
+                .with_membership(now_ms, |membership, cx| {
+                    membership.handle_fencing_response(peer, successor, cx)
+                }),
+            ReplicaInput::ForeignDial(dial) => self
+                .with_membership(now_ms, |membership, cx| membership.handle_foreign_dial(dial, cx)),
             ReplicaInput::LinkUp(peer) => {
                 self.membership.fencing.record_dial(peer, &mut self.raft);
                 self.peers.set_link_up(peer, true);
-                self.with_membership(now_ms, |membership, cx| membership.dial_policy.send_peer_info(peer, cx));
+                self.with_membership(now_ms, |membership, cx| {
+                    membership.dial_policy.send_peer_info(peer, cx)
+                });
             }
             ReplicaInput::LinkDown(peer) => {
                 self.peers.set_link_up(peer, false);
@@ -56,19 +63,26 @@ impl<R> Replica<R> {
                     return self.reject_outdated_peer(peer);
                 }
                 self.applier.format_received(peer, latest, context!(&self));
-                self.with_membership(now_ms, |membership, cx| membership.dial_policy.send_peer_info(peer, cx));
+                self.with_membership(now_ms, |membership, cx| {
+                    membership.dial_policy.send_peer_info(peer, cx)
+                });
                 self.messages_lost(peer);
             }
-            ReplicaInput::DialedByCluster(cluster) => self.membership.join_state.record_dial_by_id(cluster),
+            ReplicaInput::DialedByCluster(cluster) => {
+                self.membership.join_state.record_dial_by_id(cluster)
+            }
             ReplicaInput::Packet(from, bytes) => self.handle_packet(from, &bytes, now_ms),
             ReplicaInput::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
-            ReplicaInput::Seeds(seeds) => self
-                .with_membership(now_ms, |membership, cx| membership.join_state.handle_resolved_seeds(seeds, cx)),
+            ReplicaInput::Seeds(seeds) => self.with_membership(now_ms, |membership, cx| {
+                membership.join_state.handle_resolved_seeds(seeds, cx)
+            }),
             ReplicaInput::Addresses(found) => self.peers.addresses.resolved(found, now_ms),
             ReplicaInput::DiskDone(queue) => self.disk_done(queue, now_ms),
             ReplicaInput::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
             ReplicaInput::FileRead(read, result) => self.file_read(*read, result, now_ms),
-            ReplicaInput::ResidentMemory(bytes) => self.capacity.set_resident_memory(bytes, self.memory_usage()),
+            ReplicaInput::ResidentMemory(bytes) => {
+                self.capacity.set_resident_memory(bytes, self.memory_usage())
+            }
             ReplicaInput::DiskUse(disk) => self.persistence.set_disk_use(disk),
             ReplicaInput::Traffic(traffic) => self.latency.set_traffic(traffic),
             ReplicaInput::WallClock(unix_ms) => self.peers.set_wall_clock(unix_ms, now_ms),
@@ -77,7 +91,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a Raft message or a message about forwarded writes, and passes all others to `handle_control_message`.
+    /// Handles a Raft message or a message about forwarded writes, and passes all others to
+    /// `handle_control_message`.
     fn handle_message(&mut self, from: NodeId, handle_message: PeerMessage, now_ms: u64) {
         match handle_message {
             PeerMessage::Raft(message) => self.handle_raft_message(from, message, now_ms),
@@ -87,7 +102,13 @@ impl<R> Replica<R> {
             }
             PeerMessage::Propose(proposal) => {
                 if self.requests.accept_proposal(&proposal, &self.leadership) {
-                    self.forward_received(from, proposal.number, Some(proposal.origin), &proposal.commands, now_ms);
+                    self.forward_received(
+                        from,
+                        proposal.number,
+                        Some(proposal.origin),
+                        &proposal.commands,
+                        now_ms,
+                    );
                 }
             }
             PeerMessage::ForwardReply { id, failure } => {
@@ -114,7 +135,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a message that concerns neither Raft nor forwarded writes. Some are ignored unless they come from the leader or from a member, or unless this server leads.
+    /// Handles a message that concerns neither Raft nor forwarded writes. Some are ignored unless
+    /// they come from the leader or from a member, or unless this server leads.
     fn handle_control_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         let is_from_leader = self.leadership.leader == Some(from);
         let is_leader = self.is_leader();
@@ -129,11 +151,15 @@ impl<R> Replica<R> {
             | PeerMessage::RemovedByApi
             | PeerMessage::RemovedAsDead
             | PeerMessage::Replaced
-            | PeerMessage::Change(_) => {
-                self.with_membership(now_ms, |membership, cx| membership.handle_message(from, message, cx))
+            | PeerMessage::Change(_) => self.with_membership(now_ms, |membership, cx| {
+                membership.handle_message(from, message, cx)
+            }),
+            PeerMessage::LogSpace(log_space) => {
+                log_space_received(&mut self.peers, from, log_space, now_ms)
             }
-            PeerMessage::LogSpace(log_space) => log_space_received(&mut self.peers, from, log_space, now_ms),
-            PeerMessage::Alarms(alarms) if is_from_leader => self.capacity.alarms_received(alarms, now_ms),
+            PeerMessage::Alarms(alarms) if is_from_leader => {
+                self.capacity.alarms_received(alarms, now_ms)
+            }
             PeerMessage::ProgressRequest if is_leader => {
                 let members = self.peers.progress_as_leader(&self.raft, now_ms);
                 self.output.send(from, PeerMessage::Progress(members));
@@ -142,19 +168,29 @@ impl<R> Replica<R> {
                 self.peers.progress_received(members, now_ms)
             }
             PeerMessage::ReportRequest => self.send_report(from, now_ms),
-            PeerMessage::Report(report) if is_member => self.peers.report_received(from, *report, now_ms),
+            PeerMessage::Report(report) if is_member => {
+                self.peers.report_received(from, *report, now_ms)
+            }
             PeerMessage::Condition(condition) if is_member => {
                 self.peers.condition_received(from, *condition, now_ms)
             }
             PeerMessage::UsageRequest if is_member => {
                 self.output.send(from, PeerMessage::Usage(self.peers.usage_requested(now_ms)))
             }
-            PeerMessage::Usage(usage) if is_member => self.peers.usage_received(from, &usage, now_ms),
-            PeerMessage::HashRequest(index) => {
-                self.applier.hash_requested(from, Index(index), &self.requests, context!(self), now_ms)
+            PeerMessage::Usage(usage) if is_member => {
+                self.peers.usage_received(from, &usage, now_ms)
             }
+            PeerMessage::HashRequest(index) => self.applier.hash_requested(
+                from,
+                Index(index),
+                &self.requests,
+                context!(self),
+                now_ms,
+            ),
             PeerMessage::Hash(hash) => self.applier.hash_received(from, hash, context!(&self)),
-            // This message can make the member discard its data, so it must come from the current leader. Check with Raft directly, because `leadership` is updated only at the next `advance`.
+            // This message can make the member discard its data, so it must come from the current
+            // leader. Check with Raft directly, because `leadership` is updated only at the next
+            // `advance`.
             PeerMessage::HashOutcome(outcome) if self.raft.leadership().1 == Some(from) => {
                 self.handle_hash_outcome(outcome)
             }
@@ -215,7 +251,9 @@ impl<R> Replica<R> {
 
     /// Handles a message that Raft has rejected as impossible.
     ///
-    /// A leader sends a follower only commit indexes that the follower has acknowledged. A commit index beyond the log therefore shows that entries were lost to corruption. Recovery cannot detect that beyond the end mark, where it looks like a torn write.
+    /// A leader sends a follower only commit indexes that the follower has acknowledged. A commit
+    /// index beyond the log therefore shows that entries were lost to corruption. Recovery cannot
+    /// detect that beyond the end mark, where it looks like a torn write.
     fn handle_impossible_message(&mut self, from: NodeId, error: ImpossibleMessage, now_ms: u64) {
         let members = &self.raft.configuration().members;
         let is_member = members.is_empty() || members.contains_key(&from);
@@ -227,7 +265,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles another part of an incomplete message from `peer`, whose first part arrived `since_ms` ago. A slow transfer still shows that the peer is alive.
+    /// Handles another part of an incomplete message from `peer`, whose first part arrived
+    /// `since_ms` ago. A slow transfer still shows that the peer is alive.
     fn partial_message_received(&mut self, peer: NodeId, since_ms: u64, now_ms: u64) {
         if !self.detect_pause(now_ms) {
             self.latency.record_link_latency(since_ms, peer, now_ms);

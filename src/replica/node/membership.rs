@@ -1,4 +1,6 @@
-//! The replica's membership API for the service: leadership transfers, shutdown, removals, forced recovery and etcd's member calls. Each call runs [`ClusterMembership`] with access to the rest of the replica.
+//! The replica's membership API for the service: leadership transfers, shutdown, removals, forced
+//! recovery and etcd's member calls. Each call runs [`ClusterMembership`] with access to the rest
+//! of the replica.
 
 use std::collections::BTreeMap;
 
@@ -6,21 +8,23 @@ use super::Replica;
 use crate::raft::TransferError;
 use crate::replica::advice::AdviceNote;
 use crate::replica::failure::RequestFailure;
-use crate::replica::lifecycle::membership::reconfiguration::admission::LeaveError;
-use crate::replica::lifecycle::membership::leave::is_alive;
-use crate::replica::lifecycle::membership::foreign_members::ForeignMember;
-use crate::replica::lifecycle::membership::recovery::{RecoveryBlocker, RecoveryPlan};
-use crate::replica::lifecycle::membership::context::{MembershipEffect, MembershipContext};
-use crate::replica::lifecycle::membership::member_api::member_entries;
+use crate::replica::lifecycle::membership::context::{MembershipContext, MembershipEffect};
 use crate::replica::lifecycle::membership::fencing::predecessor_for;
+use crate::replica::lifecycle::membership::foreign_members::ForeignMember;
+use crate::replica::lifecycle::membership::leave::is_alive;
+use crate::replica::lifecycle::membership::member_api::member_entries;
+use crate::replica::lifecycle::membership::reconfiguration::admission::LeaveError;
+use crate::replica::lifecycle::membership::recovery::{RecoveryBlocker, RecoveryPlan};
 use crate::replica::lifecycle::membership::{ClusterMembership, role_note};
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{
-    MemberChangeError, ClusterId, ForeignDial, MemberChange, NodeId, PredecessorLog, MemberEntry, outdated_advice,
+    ClusterId, ForeignDial, MemberChange, MemberChangeError, MemberEntry, NodeId, PredecessorLog,
+    outdated_advice,
 };
 
 impl<R> Replica<R> {
-    /// Runs `call` on the membership component, and then executes the effects that it has requested.
+    /// Runs `call` on the membership component, and then executes the effects that it has
+    /// requested.
     pub(super) fn with_membership<T>(
         &mut self,
         now_ms: u64,
@@ -50,7 +54,9 @@ impl<R> Replica<R> {
         for effect in scope.effects {
             match effect {
                 MembershipEffect::Store(request) => self.persistence.request(*request),
-                MembershipEffect::HoldRequests => self.requests.await_first_entry(self.raft.timing(), now_ms),
+                MembershipEffect::HoldRequests => {
+                    self.requests.await_first_entry(self.raft.timing(), now_ms)
+                }
                 MembershipEffect::FailRequests => {
                     self.requests.fail_waiting(RequestFailure::ShuttingDown, &mut self.output)
                 }
@@ -70,18 +76,21 @@ impl<R> Replica<R> {
         self.peers.is_non_voter(id, self.raft.configuration())
     }
 
-    /// Returns whether the data was restored from a backup and belongs to no cluster yet. Raft must not run in that state.
+    /// Returns whether the data was restored from a backup and belongs to no cluster yet. Raft must
+    /// not run in that state.
     pub(super) fn is_restored(&self) -> bool {
         self.config.start.restored.is_some()
     }
 
-    /// Returns the reason why this server has no cluster yet, or has not received its cluster's data.
+    /// Returns the reason why this server has no cluster yet, or has not received its cluster's
+    /// data.
     #[must_use]
     pub fn wait_reason(&self) -> Option<&ClusterWaitReason> {
         self.membership.join_state.waiting()
     }
 
-    /// Returns the special situation of this server that needs its own advice, if any. A ready server may have one too, such as an incomplete member list.
+    /// Returns the special situation of this server that needs its own advice, if any. A ready
+    /// server may have one too, such as an incomplete member list.
     #[must_use]
     pub fn advice_note(&self) -> Option<AdviceNote> {
         match self.not_ready_reason() {
@@ -91,7 +100,9 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the troubleshooting advice for this server. In order of precedence, that is about peers whose release is too old, about its [special situation](Replica::advice_note), or about the reason why it has no cluster.
+    /// Returns the troubleshooting advice for this server. In order of precedence, that is about
+    /// peers whose release is too old, about its [special situation](Replica::advice_note), or
+    /// about the reason why it has no cluster.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
         let flags = &self.config.settings.flag_names;
@@ -103,13 +114,15 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether this restored server has timed out waiting for a majority, where the expected members come only from its settings and not from the restore.
+    /// Returns whether this restored server has timed out waiting for a majority, where the
+    /// expected members come only from its settings and not from the restore.
     pub(crate) fn is_restored_without_majority(&self) -> bool {
         self.membership.join_state.lacks_restore_quorum()
             && self.config.start.restored.as_ref().is_some_and(|copy| copy.listed == 0)
     }
 
-    /// Returns the response that fences a dialing member of another cluster, if this cluster has replaced that one.
+    /// Returns the response that fences a dialing member of another cluster, if this cluster has
+    /// replaced that one.
     #[must_use]
     pub fn predecessor_for(&self, dial: &ForeignDial) -> Option<PredecessorLog> {
         predecessor_for(dial, &self.raft.configuration().member_list)
@@ -125,7 +138,8 @@ impl<R> Replica<R> {
         self.membership.foreign_members.responding(now_ms)
     }
 
-    /// Returns the members whose addresses are now used by another, restored cluster, each with the id of that cluster.
+    /// Returns the members whose addresses are now used by another, restored cluster, each with the
+    /// id of that cluster.
     #[must_use]
     pub fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
         self.membership.foreign_members.taken_addresses(now_ms)
@@ -134,7 +148,8 @@ impl<R> Replica<R> {
 
 /// Leadership transfers, shutdown and removals.
 impl<R> Replica<R> {
-    /// Transfers leadership to `to`, or else to the best successor that is not stopping. Returns the target.
+    /// Transfers leadership to `to`, or else to the best successor that is not stopping. Returns
+    /// the target.
     ///
     /// # Errors
     /// When this server does not lead, or there is no valid target.
@@ -165,14 +180,16 @@ impl<R> Replica<R> {
         self.leadership.leader.is_some_and(|leader| to.map_or(leader != from, |to| leader == to))
     }
 
-    /// Notifies the peers that this server is shutting down, so that it is not chosen as the next leader.
+    /// Notifies the peers that this server is shutting down, so that it is not chosen as the next
+    /// leader.
     pub(crate) fn announce_stop(&mut self) {
         if !std::mem::replace(&mut self.peers.own_info.is_draining, true) {
             self.announce_peer_info();
         }
     }
 
-    /// Notifies the peers whether this server wants to lead: it has a leader priority, is ready, and its disk is not slow.
+    /// Notifies the peers whether this server wants to lead: it has a leader priority, is ready,
+    /// and its disk is not slow.
     pub(super) fn announce_wants_leadership(&mut self) {
         let wants = self.peers.own_info.leader_priority > 0
             && self.is_serving()
@@ -182,7 +199,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Notifies the peers when the set of joining servers that this leader rejects as unexpected changes.
+    /// Notifies the peers when the set of joining servers that this leader rejects as unexpected
+    /// changes.
     pub(super) fn announce_rejected_joiners(&mut self) {
         if self.peers.own_info.rejected_leaders != self.membership.unexpected {
             self.peers.own_info.rejected_leaders.clone_from(&self.membership.unexpected);
@@ -197,13 +215,16 @@ impl<R> Replica<R> {
         });
     }
 
-    /// Starts a graceful shutdown: rejects new requests and transfers leadership. [`Replica::is_drained`] reports when the process may exit.
+    /// Starts a graceful shutdown: rejects new requests and transfers leadership.
+    /// [`Replica::is_drained`] reports when the process may exit.
     pub(crate) fn stop(&mut self, now_ms: u64) {
         self.announce_stop();
         self.with_membership(now_ms, |membership, cx| membership.leave_tracker.stop(cx));
     }
 
-    /// Returns whether a graceful shutdown is complete: all requests have their responses, all applied entries are durable, the log's end mark is written, and this server no longer leads unless it is the only voter.
+    /// Returns whether a graceful shutdown is complete: all requests have their responses, all
+    /// applied entries are durable, the log's end mark is written, and this server no longer leads
+    /// unless it is the only voter.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let alone = self.raft.configuration().voters.len() <= 1;
@@ -214,15 +235,19 @@ impl<R> Replica<R> {
             && (alone || !self.is_leader())
     }
 
-    /// Requests the permanent removal of this server from the cluster. Returns whether the removal is complete. Until then, the call must be repeated within a second, or the request expires. A removal that has begun may still complete.
+    /// Requests the permanent removal of this server from the cluster. Returns whether the removal
+    /// is complete. Until then, the call must be repeated within a second, or the request expires.
+    /// A removal that has begun may still complete.
     ///
     /// # Errors
-    /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one remaining voter is enough.
+    /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one
+    /// remaining voter is enough.
     pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
         self.with_membership(now_ms, |membership, cx| membership.leave_tracker.leave(is_forced, cx))
     }
 
-    /// Withdraws the request to remove `member`, or this server if `None`. A removal that has begun continues.
+    /// Withdraws the request to remove `member`, or this server if `None`. A removal that has begun
+    /// continues.
     pub fn cancel_removal(&mut self, member: Option<NodeId>) {
         let id = member.unwrap_or(self.id);
         self.with_membership(self.latency.now_ms(), |membership, cx| {
@@ -241,7 +266,8 @@ impl<R> Replica<R> {
         })
     }
 
-    /// Returns whether `id` is this server, is alive according to gossip, or has recently stored entries of this leader.
+    /// Returns whether `id` is this server, is alive according to gossip, or has recently stored
+    /// entries of this leader.
     #[must_use]
     pub fn is_alive(&self, id: NodeId, now_ms: u64) -> bool {
         id == self.id || is_alive(id, &self.gossip, &self.raft, now_ms)
@@ -250,7 +276,9 @@ impl<R> Replica<R> {
 
 /// The recovery from a lost majority.
 impl<R> Replica<R> {
-    /// Asks the peers whether a forced recovery may create a new cluster from this member's data. This is a dry run, which changes nothing. The caller repeats it several times per second, until it returns a result.
+    /// Asks the peers whether a forced recovery may create a new cluster from this member's data.
+    /// This is a dry run, which changes nothing. The caller repeats it several times per second,
+    /// until it returns a result.
     pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, RecoveryBlocker>> {
         let decision = self.with_membership(now_ms, ClusterMembership::plan_recovery)?;
         let revision = self.has_caught_up().then(|| self.store().revision().0);
@@ -261,9 +289,11 @@ impl<R> Replica<R> {
         )
     }
 
-    /// Checks that a forced recovery could succeed on this member's files, and would not lose entries that are only in memory.
+    /// Checks that a forced recovery could succeed on this member's files, and would not lose
+    /// entries that are only in memory.
     fn check_own_files(&self) -> Result<(), RecoveryBlocker> {
-        // This is a lower bound on the space that the recovery needs. If the disk fills up anyway, the member keeps running as before.
+        // This is a lower bound on the space that the recovery needs. If the disk fills up anyway,
+        // the member keeps running as before.
         let needed_bytes = self.store().payload_bytes() as u64 + self.storage().segment_bytes();
         let disk = self.persistence.disk_use();
 
@@ -283,7 +313,8 @@ impl<R> Replica<R> {
 
 /// The member list and the member changes of etcd's API.
 impl<R> Replica<R> {
-    /// Returns the member entries of the latest configuration, ordered by member id. They include members that were added but have not started.
+    /// Returns the member entries of the latest configuration, ordered by member id. They include
+    /// members that were added but have not started.
     #[must_use]
     pub fn member_entries(&self) -> Vec<MemberEntry> {
         member_entries(self.raft.configuration(), &self.peers)
@@ -300,14 +331,17 @@ impl<R> Replica<R> {
         self.membership.member_api.new_member_id()
     }
 
-    /// Asks the leader, if there is one, for a membership change. The leader does not respond while it is busy with another change, so the caller repeats this until there is an [outcome](Replica::outcome_of).
+    /// Asks the leader, if there is one, for a membership change. The leader does not respond while
+    /// it is busy with another change, so the caller repeats this until there is an
+    /// [outcome](Replica::outcome_of).
     pub fn request_member_change(&mut self, change: &mut MemberChange, now_ms: u64) {
         self.with_membership(now_ms, |membership, cx| {
             membership.member_api.request_change(change, &membership.leave_tracker, cx)
         });
     }
 
-    /// Returns `Ok` if a change is committed, an error if the last request for it was rejected, and `None` while it is pending.
+    /// Returns `Ok` if a change is committed, an error if the last request for it was rejected, and
+    /// `None` while it is pending.
     #[must_use]
     pub fn outcome_of(&self, change: &MemberChange) -> Option<Result<(), MemberChangeError>> {
         self.membership.outcome_of(change, self.id, &self.applier.applied().configuration)

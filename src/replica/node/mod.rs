@@ -1,6 +1,8 @@
-//! Defines [`Replica`], which owns the components of a server and runs them in order. This module and its submodules have the logic that spans several components.
+//! Defines [`Replica`], which owns the components of a server and runs them in order. This module
+//! and its submodules have the logic that spans several components.
 
-/// Builds the [`ReplicaContext`](super::context::ReplicaContext) of a replica. A macro borrows only the fields that it uses, so the caller can borrow a component at the same time.
+/// Builds the [`ReplicaContext`](super::context::ReplicaContext) of a replica. A macro borrows only
+/// the fields that it uses, so the caller can borrow a component at the same time.
 macro_rules! context {
     ($replica:ident) => {
         &mut context!(new $replica)
@@ -20,25 +22,25 @@ macro_rules! context {
 }
 
 mod data;
-mod put_backpressure;
 mod gossip;
 mod input;
 mod listing;
 mod membership;
+mod put_backpressure;
 mod requests;
 mod serving;
 mod status;
 
-use super::action::{ReplicaAction, ReplicaResponse, ReplicaEvent};
+use super::action::{ReplicaAction, ReplicaEvent, ReplicaResponse};
 use super::apply::StoreApplier;
 use super::capacity::CapacityMonitor;
 use super::config::ReplicaConfig;
 use super::context::LeadershipView;
 use super::disk::ReplicaPersistence;
-use super::log::PersistRequest;
-use super::lifecycle::membership::ClusterMembership;
-use super::output::ReplicaOutput;
 use super::latency::LatencyMonitor;
+use super::lifecycle::membership::ClusterMembership;
+use super::log::PersistRequest;
+use super::output::ReplicaOutput;
 use super::peers::PeerTable;
 use super::requests::PendingRequests;
 use crate::gossip::Gossip;
@@ -46,9 +48,11 @@ use crate::raft::{self, Raft, Ready};
 use crate::storage::DurableStorage;
 use crate::types::{Index, LogSpace, NodeId};
 
-/// The interval of the housekeeping, which runs all timers that belong neither to Raft nor to gossip.
+/// The interval of the housekeeping, which runs all timers that belong neither to Raft nor to
+/// gossip.
 const HOUSEKEEPING_INTERVAL_MS: u64 = 25;
-/// The housekeeping interval of an idle server. It is longer because wake-ups are most of an idle server's CPU use.
+/// The housekeeping interval of an idle server. It is longer because wake-ups are most of an idle
+/// server's CPU use.
 const IDLE_INTERVAL_MS: u64 = 200;
 
 /// One server as a state machine. See the [module](super).
@@ -129,7 +133,8 @@ impl<R> Replica<R> {
     /// Returns the time of the next housekeeping.
     fn housekeeping_ms(&self) -> u64 {
         let Some((at_ms, applied)) = self.last_housekeeping else { return 0 };
-        // Housekeeping hashes restored data in small steps, so it runs every millisecond until that is done.
+        // Housekeeping hashes restored data in small steps, so it runs every millisecond until that
+        // is done.
         if self.membership.join_state.is_hashing() {
             return at_ms + 1;
         }
@@ -168,7 +173,8 @@ impl<R> Replica<R> {
         // Update the timeouts first, because all later steps use them.
         self.adjust_timing(now_ms);
 
-        // Reject the waiting requests of a server that cannot serve before expiring them. Clients retry a rejected request at another member.
+        // Reject the waiting requests of a server that cannot serve before expiring them. Clients
+        // retry a rejected request at another member.
         self.update_serving_state(now_ms);
         let is_electing = self.is_electing(now_ms);
         self.requests.expire(is_electing, self.is_stopping(), context!(self), now_ms);
@@ -178,7 +184,8 @@ impl<R> Replica<R> {
         self.announce_wants_leadership();
         self.announce_rejected_joiners();
 
-        // Membership has just updated the links, so a peer that has no link and is unknown to gossip can be forgotten.
+        // Membership has just updated the links, so a peer that has no link and is unknown to
+        // gossip can be forgotten.
         self.peers.forget_unknown_peers(|id| self.gossip.member(id).is_some());
         self.peers.forget_outdated(now_ms);
         let configuration = self.raft.configuration();
@@ -186,11 +193,18 @@ impl<R> Replica<R> {
         self.peers.report_skews(configuration, &mut self.output);
         self.peers.report_blocked_udp(&mut self.gossip, &mut self.output, now_ms);
 
-        // Update the free space first. The choice of a successor, compactions, lease ticks and alarms all depend on it.
+        // Update the free space first. The choice of a successor, compactions, lease ticks and
+        // alarms all depend on it.
         self.reclaim_space(now_ms);
         self.transfer_if_disk_is_bottleneck(now_ms);
         let log_space = self.storage().log_space();
-        self.applier.maintain(log_space, &self.capacity, &mut self.requests, context!(self), now_ms);
+        self.applier.maintain(
+            log_space,
+            &self.capacity,
+            &mut self.requests,
+            context!(self),
+            now_ms,
+        );
         let has_space = !self.cluster_log_space().lacks(LogSpace::DeletesOnly);
         self.applier.tick_leases(has_space, &mut self.requests, context!(self), now_ms);
         self.capacity.report_alarms(self.applier.store(), log_space, context!(self), now_ms);
@@ -201,7 +215,8 @@ impl<R> Replica<R> {
         self.start_snapshot_if_due(now_ms);
     }
 
-    /// Detects that the process was paused, and excludes that time from the timeouts of requests and of Raft. Returns whether there was a pause.
+    /// Detects that the process was paused, and excludes that time from the timeouts of requests
+    /// and of Raft. Returns whether there was a pause.
     fn detect_pause(&mut self, now_ms: u64) -> bool {
         let Some(paused_ms) = self.latency.record_call(now_ms) else { return false };
         self.requests.postpone(paused_ms);
@@ -209,9 +224,11 @@ impl<R> Replica<R> {
         true
     }
 
-    /// Adapts the timeouts of Raft and gossip to the measured latencies, and logs when a disk or link becomes slow or recovers.
+    /// Adapts the timeouts of Raft and gossip to the measured latencies, and logs when a disk or
+    /// link becomes slow or recovers.
     fn adjust_timing(&mut self, now_ms: u64) {
-        // Elections never wait for a non-voter, so their timeout ignores its round trip. The timeouts of probes and links include it.
+        // Elections never wait for a non-voter, so their timeout ignores its round trip. The
+        // timeouts of probes and links include it.
         let longest = self.gossip.round_trips().filter(|(_, id)| !self.is_non_voter(*id)).max();
         let farthest = self.gossip.round_trips().max();
         self.raft.timing_mut().set_round_trip(longest.map_or(0, |(took_ms, _)| took_ms));
@@ -232,18 +249,21 @@ impl<R> Replica<R> {
             self.applier.trim(now_ms);
         }
 
-        // Apply first, because Raft returns more committed entries only while the backlog has space.
+        // Apply first, because Raft returns more committed entries only while the backlog has
+        // space.
         self.apply_backlog(now_ms);
         self.start_snapshot_if_due(now_ms);
         self.drain_gossip(now_ms);
 
-        // Process the results of the former leader's read rounds before handling a leader change. Otherwise they would count as proof that this server has caught up with the new leader.
+        // Process the results of the former leader's read rounds before handling a leader change.
+        // Otherwise they would count as proof that this server has caught up with the new leader.
         self.process_readies(now_ms);
         self.update_leadership(now_ms);
         self.requests.update_format(self.store().format());
         self.serve_reads();
 
-        // Start new requests in place of those that have just completed. If the startup replay has dropped history, its compaction must enter the log before them.
+        // Start new requests in place of those that have just completed. If the startup replay has
+        // dropped history, its compaction must enter the log before them.
         if !self.is_loading() {
             self.applier.end_replay(context!(self));
         }
@@ -282,7 +302,8 @@ impl<R> Replica<R> {
         self.output.next_response().filter(|_| !self.membership.fencing.is_fenced())
     }
 
-    /// Processes Raft's `Ready`s until there are no more, or the output queue is full. Returns true if it stopped because the queue is full.
+    /// Processes Raft's `Ready`s until there are no more, or the output queue is full. Returns true
+    /// if it stopped because the queue is full.
     fn process_readies(&mut self, now_ms: u64) -> bool {
         while !self.output.is_full() {
             self.raft.set_apply_limit(self.apply_limit());
@@ -330,7 +351,9 @@ impl<R> Replica<R> {
         if before.epoch() != (term, leader) {
             self.leadership = LeadershipView { term, leader, since_ms: now_ms, ..before };
             if before.is_local() {
-                // This server no longer leads. Reject the writes that followers have forwarded, so that they resend them to the next leader, and queue those of its own clients again.
+                // This server no longer leads. Reject the writes that followers have forwarded, so
+                // that they resend them to the next leader, and queue those of its own clients
+                // again.
                 self.readmit_queued(now_ms);
             }
             self.requests.leader_changed(&before, term, now_ms);

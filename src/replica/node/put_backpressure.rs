@@ -5,14 +5,19 @@
 //!            <── PeerInfo: pauses puts ──         so that the followers hold back their clients' puts
 //! ```
 //!
-//! An entry that no majority stores would block the deletes and lease renewals behind it. So a follower that pauses puts still accepts those that were already in flight. If more arrive, the other members can commit without this follower, and it drops the appends until it has space again.
+//! An entry that no majority stores would block the deletes and lease renewals behind it. So a
+//! follower that pauses puts still accepts those that were already in flight. If more arrive, the
+//! other members can commit without this follower, and it drops the appends until it has space
+//! again.
 
 use super::Replica;
 use crate::raft::RaftMessage;
 use crate::replica::capacity::{MemoryPressure, needed_space_of_batch};
 use crate::types::{Entry, EntryKind, LogSpace, Term};
 
-/// A follower that is short of space asks the leader to pause puts. Some are already in flight, and dropping them would block later deletes. So the follower still accepts puts up to the size of a WAL segment divided by this number. The safety margin of disk space covers that.
+/// A follower that is short of space asks the leader to pause puts. Some are already in flight, and
+/// dropping them would block later deletes. So the follower still accepts puts up to the size of a
+/// WAL segment divided by this number. The safety margin of disk space covers that.
 const GRACE_DIVISOR: usize = 4;
 
 /// Tracks the appends that this follower has received since it began to pause puts.
@@ -25,7 +30,8 @@ pub(super) struct PutBackpressure {
 }
 
 impl<R> Replica<R> {
-    /// Returns whether puts must wait for a snapshot to free space: on this server, on the leader, or on a follower that a majority needs.
+    /// Returns whether puts must wait for a snapshot to free space: on this server, on the leader,
+    /// or on a follower that a majority needs.
     #[must_use]
     pub fn pauses_puts(&self) -> bool {
         self.peers.own_info.pauses_puts
@@ -57,13 +63,15 @@ impl<R> Replica<R> {
             return false;
         }
 
-        // A lagging follower does not count, because it needs its free space for the entries that it lacks.
+        // A lagging follower does not count, because it needs its free space for the entries that
+        // it lacks.
         let accepts_puts =
             |id| self.peers.is_connected(id) && !pauses(id) && self.raft.is_caught_up(id);
         !self.raft.is_majority(|id| id == self.id || accepts_puts(id))
     }
 
-    /// Decides whether to drop an append because this follower has no space for its puts, and returns true if so. The leader resends the entries once the follower responds to a probe.
+    /// Decides whether to drop an append because this follower has no space for its puts, and
+    /// returns true if so. The leader resends the entries once the follower responds to a probe.
     pub(super) fn drop_append_if_full(&mut self, message: &RaftMessage) -> bool {
         let RaftMessage::Append { term, prev, entries, .. } = message else { return false };
         if !self.awaits_space(0) {
@@ -71,7 +79,8 @@ impl<R> Replica<R> {
             return false;
         }
 
-        // An append that follows a dropped one goes to Raft, which rejects it, so that the leader starts probing. The empty probes are then dropped until there is space.
+        // An append that follows a dropped one goes to Raft, which rejects it, so that the leader
+        // starts probing. The empty probes are then dropped until there is space.
         let last = self.raft.summary().last;
         if prev.index > last.index {
             return false;

@@ -1,22 +1,26 @@
-//! Admits or rejects requests: those of this server's clients, and the writes that followers forward.
+//! Admits or rejects requests: those of this server's clients, and the writes that followers
+//! forward.
 
 use bytes::Bytes;
 
 use super::Replica;
 use crate::replica::capacity::{
-    batch_grows_store, grows_store, needed_space, needed_space_of_batch, log_space_received,
+    batch_grows_store, grows_store, log_space_received, needed_space, needed_space_of_batch,
 };
-use crate::replica::failure::{RequestFailure, NotReadyReason};
-use crate::replica::flow::{BackpressureReason, AdmissionConditions, REJECTED_PAUSE_MS, WriteKind};
+use crate::replica::failure::{NotReadyReason, RequestFailure};
+use crate::replica::flow::{AdmissionConditions, BackpressureReason, REJECTED_PAUSE_MS, WriteKind};
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::{WriteBatch, WriteWaiter};
 use crate::types::{Command, EncodedTxn, LogSpace, NodeId, UserId, are_renewals};
 
 impl<R> Replica<R> {
-    /// Decides whether a client's write may be requested now. `admitted_bytes` is the size of the writes from the same service queue that still await their response. A write that would be rejected anyway never waits, so that its client gets the error at once.
+    /// Decides whether a client's write may be requested now. `admitted_bytes` is the size of the
+    /// writes from the same service queue that still await their response. A write that would be
+    /// rejected anyway never waits, so that its client gets the error at once.
     ///
     /// # Errors
-    /// When the write must wait. The caller should try again after each call of [`advance`](Replica::advance).
+    /// When the write must wait. The caller should try again after each call of
+    /// [`advance`](Replica::advance).
     pub fn admit_write(
         &self,
         kind: WriteKind,
@@ -24,7 +28,8 @@ impl<R> Replica<R> {
         now_ms: u64,
     ) -> Result<(), BackpressureReason> {
         let is_rejected = || {
-            let needed = if kind == WriteKind::Value { LogSpace::Low } else { LogSpace::DeletesOnly };
+            let needed =
+                if kind == WriteKind::Value { LogSpace::Low } else { LogSpace::DeletesOnly };
             self.call_rejection().is_some() || self.write_rejection(|| needed, now_ms).is_some()
         };
         let mut conditions = self.conditions(kind, now_ms);
@@ -55,7 +60,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Queues a client's write, or rejects it. The write should have been [admitted](Replica::admit_write); the caller must bound the number of those that were not.
+    /// Queues a client's write, or rejects it. The write should have been
+    /// [admitted](Replica::admit_write); the caller must bound the number of those that were not.
     pub fn request_write(&mut self, reply: R, command: Command, now_ms: u64) {
         if let Some(leader) = self.delegate_for(&command) {
             return self.requests.delegate(leader, reply, &command, &mut self.output, now_ms);
@@ -66,14 +72,18 @@ impl<R> Replica<R> {
         let needed = || needed_space(self.store(), &command);
         let over_quota = || {
             let store = self.store();
-            let is_rejected = self.capacity.lacks_quota(store, now_ms) && grows_store(store, &command);
+            let is_rejected =
+                self.capacity.lacks_quota(store, now_ms) && grows_store(store, &command);
             is_rejected.then_some(RequestFailure::MemoryFull)
         };
 
         match self.write_rejection(needed, now_ms).or_else(over_quota) {
             None => self.requests.write(reply, &command, now_ms),
-            // Only this server's disk is full. It still accepts deletes, but the client should send puts to another member.
-            Some(RequestFailure::DiskFull) if self.capacity.is_only_local_disk_full(&self.cluster_log_space()) => {
+            // Only this server's disk is full. It still accepts deletes, but the client should send
+            // puts to another member.
+            Some(RequestFailure::DiskFull)
+                if self.capacity.is_only_local_disk_full(&self.cluster_log_space()) =>
+            {
                 self.output.reject(vec![reply], NotReadyReason::DiskFull);
             }
             Some(failure) => self.output.fail(vec![reply], failure),
@@ -88,7 +98,9 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Queues the already encoded commands of one user, with one reply handle for each. The server must [accept any write](Replica::accepts_any_write). No command may renew a lease or copy an existing value.
+    /// Queues the already encoded commands of one user, with one reply handle for each. The server
+    /// must [accept any write](Replica::accepts_any_write). No command may renew a lease or copy an
+    /// existing value.
     pub fn request_group(
         &mut self,
         replies: Vec<R>,
@@ -100,7 +112,8 @@ impl<R> Replica<R> {
         self.requests.write_group(replies, user, commands, now_ms);
     }
 
-    /// Returns whether this server would queue any write now, so that the caller need not inspect the command.
+    /// Returns whether this server would queue any write now, so that the caller need not inspect
+    /// the command.
     #[must_use]
     pub fn accepts_any_write(&self, now_ms: u64) -> bool {
         self.storage().log_space() >= LogSpace::DeletesOnly
@@ -109,7 +122,9 @@ impl<R> Replica<R> {
             && !self.capacity.lacks_quota(self.store(), now_ms)
     }
 
-    /// Handles a client's linearizable read. [`ReplicaResponse::Serve`](crate::replica::ReplicaResponse::Serve) signals when it may be served.
+    /// Handles a client's linearizable read.
+    /// [`ReplicaResponse::Serve`](crate::replica::ReplicaResponse::Serve) signals when it may be
+    /// served.
     pub fn request_read(&mut self, reply: R, now_ms: u64) {
         if self.is_stopping() {
             self.output.fail(vec![reply], RequestFailure::ShuttingDown);
@@ -120,12 +135,14 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Records a client's stale read. For a while, this follower then asks the leader to send commit notifications at once, so that later stale reads see recent writes.
+    /// Records a client's stale read. For a while, this follower then asks the leader to send
+    /// commit notifications at once, so that later stale reads see recent writes.
     pub fn note_stale_read(&mut self, now_ms: u64) {
         self.requests.note_stale_read(now_ms);
     }
 
-    /// Returns the leader if this command is to be delegated to it, because this server's log has no space even for deletes.
+    /// Returns the leader if this command is to be delegated to it, because this server's log has
+    /// no space even for deletes.
     fn delegate_for(&self, command: &Command) -> Option<NodeId> {
         if self.storage().log_space() >= LogSpace::DeletesOnly || self.is_stopping() {
             return None;
@@ -133,12 +150,19 @@ impl<R> Replica<R> {
         self.requests.delegate_for(command, self.store(), &self.leadership, &self.peers)
     }
 
-    /// Returns the failure with which a new write must be rejected, if any. `needed` computes the log space that the write needs. The quota is not checked here.
-    fn write_rejection(&self, needed: impl Fn() -> LogSpace, now_ms: u64) -> Option<RequestFailure> {
+    /// Returns the failure with which a new write must be rejected, if any. `needed` computes the
+    /// log space that the write needs. The quota is not checked here.
+    fn write_rejection(
+        &self,
+        needed: impl Fn() -> LogSpace,
+        now_ms: u64,
+    ) -> Option<RequestFailure> {
         let cluster_space = self.cluster_log_space();
         if self.is_stopping() {
             Some(RequestFailure::ShuttingDown)
-        } else if cluster_space.lacks(LogSpace::Low) && cluster_space.must_reject(needed(), self.requests.len_bytes()) {
+        } else if cluster_space.lacks(LogSpace::Low)
+            && cluster_space.must_reject(needed(), self.requests.len_bytes())
+        {
             Some(RequestFailure::DiskFull)
         } else if self.capacity.has_memory_alarm(self.store(), &self.leadership)
             && self.lacks_memory(now_ms)
@@ -150,16 +174,25 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the failure with which a follower's forwarded commands must be rejected, if any. Commands that would have to wait are rejected too, so that they wait at the follower.
-    fn batch_rejection(&self, is_renewal: bool, commands: &Bytes, now_ms: u64) -> Option<RequestFailure> {
+    /// Returns the failure with which a follower's forwarded commands must be rejected, if any.
+    /// Commands that would have to wait are rejected too, so that they wait at the follower.
+    fn batch_rejection(
+        &self,
+        is_renewal: bool,
+        commands: &Bytes,
+        now_ms: u64,
+    ) -> Option<RequestFailure> {
         if !self.is_leader() {
             return Some(RequestFailure::NoLeader);
         }
 
         let needed = || needed_space_of_batch(self.store(), commands);
         match self.write_rejection(needed, now_ms) {
-            // Only this leader's disk is full, so it will transfer leadership. `NoLeader` makes the follower resend the batch until the next leader accepts it.
-            Some(RequestFailure::DiskFull) if self.capacity.is_only_local_disk_full(&self.cluster_log_space()) => {
+            // Only this leader's disk is full, so it will transfer leadership. `NoLeader` makes the
+            // follower resend the batch until the next leader accepts it.
+            Some(RequestFailure::DiskFull)
+                if self.capacity.is_only_local_disk_full(&self.cluster_log_space()) =>
+            {
                 return Some(RequestFailure::NoLeader);
             }
             Some(failure) => return Some(failure),
@@ -176,11 +209,16 @@ impl<R> Replica<R> {
         let reason = if is_renewal {
             backpressure_for(WriteKind::Renewal)
         } else {
-            let put_backpressure = backpressure_for(WriteKind::Value).filter(|_| needed() >= LogSpace::Low);
+            let put_backpressure =
+                backpressure_for(WriteKind::Value).filter(|_| needed() >= LogSpace::Low);
             backpressure_for(WriteKind::Delete).or(put_backpressure)
         };
         reason.map(|backpressure| {
-            if backpressure == BackpressureReason::Memory { RequestFailure::MemoryFull } else { RequestFailure::Overloaded }
+            if backpressure == BackpressureReason::Memory {
+                RequestFailure::MemoryFull
+            } else {
+                RequestFailure::Overloaded
+            }
         })
     }
 
@@ -211,8 +249,15 @@ impl<R> Replica<R> {
         self.requests.write_delegated((from, id), command, failure, &mut self.output, now_ms);
     }
 
-    /// Handles the leader's rejection of a forwarded batch. A full leader may still accept those writes of the batch that need less space, so they are admitted again one by one.
-    pub(super) fn forward_rejected(&mut self, from: NodeId, id: u64, failure: RequestFailure, now_ms: u64) {
+    /// Handles the leader's rejection of a forwarded batch. A full leader may still accept those
+    /// writes of the batch that need less space, so they are admitted again one by one.
+    pub(super) fn forward_rejected(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        failure: RequestFailure,
+        now_ms: u64,
+    ) {
         let rejected = self.requests.forward_rejected(from, id, failure, context!(self), now_ms);
         let Some(batch) = rejected else { return };
         if failure == RequestFailure::MemoryFull {
@@ -233,14 +278,17 @@ impl<R> Replica<R> {
         self.readmit(batch, failure, now_ms);
     }
 
-    /// Admits the queued writes of this server's clients again, and rejects those that followers have forwarded.
+    /// Admits the queued writes of this server's clients again, and rejects those that followers
+    /// have forwarded.
     pub(super) fn readmit_queued(&mut self, now_ms: u64) {
         for batch in self.requests.take_queued() {
             self.readmit(batch, RequestFailure::NoLeader, now_ms);
         }
     }
 
-    /// Admits the writes of this server's clients in `batch` again, one by one. A write that must wait fails as overloaded, which returns it to the service's queue. The writes of other requesters get `failure`.
+    /// Admits the writes of this server's clients in `batch` again, one by one. A write that must
+    /// wait fails as overloaded, which returns it to the service's queue. The writes of other
+    /// requesters get `failure`.
     fn readmit(&mut self, batch: WriteBatch<R>, failure: RequestFailure, now_ms: u64) {
         for (waiter, command) in batch.into_commands() {
             let WriteWaiter::Local(reply) = waiter else {
@@ -261,7 +309,9 @@ impl<R> Replica<R> {
     pub(crate) fn drop_queued_writes(&mut self) -> Vec<R> {
         let waiters = self.requests.take_queued().into_iter().flat_map(WriteBatch::into_waiters);
         waiters
-            .filter_map(|waiter| if let WriteWaiter::Local(reply) = waiter { Some(reply) } else { None })
+            .filter_map(
+                |waiter| if let WriteWaiter::Local(reply) = waiter { Some(reply) } else { None },
+            )
             .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Decides whether this server can serve clients, and if not, why. Health probes, the status and calls all use this one decision.
+//! Decides whether this server can serve clients, and if not, why. Health probes, the status and
+//! calls all use this one decision.
 //!
 //! ```text
 //!   ready ──────── calls are served
@@ -6,7 +7,8 @@
 //!               └─ calls and streams are rejected         another member may serve them
 //! ```
 //!
-//! Until a member has caught up after its start, and while a snapshot replaces its data, it treats calls as follows:
+//! Until a member has caught up after its start, and while a snapshot replaces its data, it treats
+//! calls as follows:
 //!
 //! | call | result |
 //! |---|---|
@@ -15,7 +17,8 @@
 //! | the list of members | is answered from the member's log |
 //! | `mokv status`, metrics | omit the store's revisions and sizes |
 //!
-//! A member that has caught up and then loses its leader goes on answering stale reads and `Status`.
+//! A member that has caught up and then loses its leader goes on answering stale reads and
+//! `Status`.
 
 use std::cmp::Reverse;
 
@@ -31,7 +34,8 @@ impl<R> Replica<R> {
     pub fn not_ready_reason(&self) -> Option<NotReadyReason> {
         let applied = &self.applier.applied().configuration;
         let is_leader = self.is_leader();
-        // During a joint configuration, a server counts as a voter only if it is in both voter sets. Leaving the joint configuration still needs the votes of the outgoing voters.
+        // During a joint configuration, a server counts as a voter only if it is in both voter
+        // sets. Leaving the joint configuration still needs the votes of the outgoing voters.
         let votes = || {
             applied.voters.contains(&self.id)
                 && (!applied.is_joint() || applied.outgoing.contains(&self.id))
@@ -46,7 +50,11 @@ impl<R> Replica<R> {
         } else if !self.is_admitted() {
             NotReadyReason::NotAdmitted
         } else if self.leadership.leader.is_none() {
-            if self.requests.lacks_majority() { NotReadyReason::NoMajority } else { NotReadyReason::NoLeader }
+            if self.requests.lacks_majority() {
+                NotReadyReason::NoMajority
+            } else {
+                NotReadyReason::NoLeader
+            }
         } else if !is_leader && self.capacity.is_only_local_disk_full(&self.cluster_log_space()) {
             NotReadyReason::DiskFull
         } else if !is_leader && self.requests.is_stalled() {
@@ -55,7 +63,10 @@ impl<R> Replica<R> {
             NotReadyReason::Undelivered
         } else if self.raft.is_hung() {
             NotReadyReason::DiskHung
-        } else if !self.is_caught_up_with_leader() || self.raft.awaits_snapshot() || !self.store().has_sorted_index() {
+        } else if !self.is_caught_up_with_leader()
+            || self.raft.awaits_snapshot()
+            || !self.store().has_sorted_index()
+        {
             NotReadyReason::CatchingUp
         } else if !votes() && !applied.member_list.awaits_promotion(self.id) {
             NotReadyReason::NotVoting
@@ -70,23 +81,33 @@ impl<R> Replica<R> {
         self.not_ready_reason().is_none()
     }
 
-    /// Returns whether this server belongs to a cluster with a leader, and has that cluster's initial data. A starting server holds client connections until then.
+    /// Returns whether this server belongs to a cluster with a leader, and has that cluster's
+    /// initial data. A starting server holds client connections until then.
     #[must_use]
     pub fn is_startup_complete(&self) -> bool {
         self.leadership.leader.is_some()
-            && !matches!(self.call_rejection(), Some(NotReadyReason::NotAdmitted | NotReadyReason::Restored))
+            && !matches!(
+                self.call_rejection(),
+                Some(NotReadyReason::NotAdmitted | NotReadyReason::Restored)
+            )
     }
 
-    /// Returns whether readiness probes pass. A restored server that has timed out waiting for a majority passes them although it does not serve. An operator waits for its readiness before starting the other members, so the two would otherwise wait for each other.
+    /// Returns whether readiness probes pass. A restored server that has timed out waiting for a
+    /// majority passes them although it does not serve. An operator waits for its readiness before
+    /// starting the other members, so the two would otherwise wait for each other.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.not_ready_reason().is_none_or(|reason| reason == NotReadyReason::Restored && self.is_restored_without_majority())
+        self.not_ready_reason().is_none_or(|reason| {
+            reason == NotReadyReason::Restored && self.is_restored_without_majority()
+        })
     }
 
-    /// Returns the reason why new requests are rejected so that their clients try another member, or `None` if they are accepted.
+    /// Returns the reason why new requests are rejected so that their clients try another member,
+    /// or `None` if they are accepted.
     #[must_use]
     pub fn call_rejection(&self) -> Option<NotReadyReason> {
-        // This runs for each request, so cheap checks come first. Each reason for a rejection below implies one of these conditions.
+        // This runs for each request, so cheap checks come first. Each reason for a rejection below
+        // implies one of these conditions.
         let has_outage = self.requests.is_stalled()
             || self.requests.is_undelivered()
             || self.requests.lacks_majority()
@@ -96,25 +117,34 @@ impl<R> Replica<R> {
 
         has_outage.then(|| self.not_ready_reason())?.filter(|reason| match reason {
             NotReadyReason::NotAdmitted => !self.requests.awaits_first_entry(),
-            NotReadyReason::Stalled | NotReadyReason::Undelivered | NotReadyReason::Restored => true,
+            NotReadyReason::Stalled | NotReadyReason::Undelivered | NotReadyReason::Restored => {
+                true
+            }
             NotReadyReason::Outdated => true,
             NotReadyReason::NoMajority => self.requests.is_majority_wait_over(),
-            // While the log has space for deletes, it still follows the leader, and only puts are rejected.
+            // While the log has space for deletes, it still follows the leader, and only puts are
+            // rejected.
             NotReadyReason::DiskFull => {
                 self.storage().log_space() < LogSpace::DeletesOnly || self.requests.is_stalled()
             }
-            // A hung disk alone rejects no calls. Once the other members commit without this server, the reason becomes `Stalled`, which does.
+            // A hung disk alone rejects no calls. Once the other members commit without this
+            // server, the reason becomes `Stalled`, which does.
             NotReadyReason::DiskHung => false,
-            NotReadyReason::Stopping | NotReadyReason::NoLeader | NotReadyReason::CatchingUp | NotReadyReason::NotVoting => {
-                false
-            }
+            NotReadyReason::Stopping
+            | NotReadyReason::NoLeader
+            | NotReadyReason::CatchingUp
+            | NotReadyReason::NotVoting => false,
         })
     }
 
-    /// Like [`call_rejection`](Replica::call_rejection), for stale reads and open streams. These are not rejected for lack of a majority, because no other server is known to have newer data.
+    /// Like [`call_rejection`](Replica::call_rejection), for stale reads and open streams. These
+    /// are not rejected for lack of a majority, because no other server is known to have newer
+    /// data.
     #[must_use]
     pub fn reader_rejection(&self) -> Option<NotReadyReason> {
-        self.call_rejection().filter(|reason| ![NotReadyReason::Restored, NotReadyReason::NoMajority].contains(reason))
+        self.call_rejection().filter(|reason| {
+            ![NotReadyReason::Restored, NotReadyReason::NoMajority].contains(reason)
+        })
     }
 
     /// Returns the time since which this server has been unable to reach a majority of the voters.
@@ -123,7 +153,9 @@ impl<R> Replica<R> {
         self.requests.majority_missing_since_ms()
     }
 
-    /// Returns whether this server has no leader, and rejects members whose release is too old. Those may still have a leader, so following the advice for a lost majority would create a second cluster.
+    /// Returns whether this server has no leader, and rejects members whose release is too old.
+    /// Those may still have a leader, so following the advice for a lost majority would create a
+    /// second cluster.
     fn is_cut_off_by_release(&self) -> bool {
         self.leadership.leader.is_none() && !self.outdated_servers().is_empty()
     }
@@ -132,7 +164,9 @@ impl<R> Replica<R> {
         self.is_leader() || self.raft.configuration().contains(self.id)
     }
 
-    /// Returns whether an election is in progress and a majority of the voters is alive. Calls then keep waiting, because the voters' disks may be slower than any that this server has measured.
+    /// Returns whether an election is in progress and a majority of the voters is alive. Calls then
+    /// keep waiting, because the voters' disks may be slower than any that this server has
+    /// measured.
     #[must_use]
     pub fn is_electing(&self, now_ms: u64) -> bool {
         let voters = &self.raft.configuration().voters;
@@ -144,13 +178,17 @@ impl<R> Replica<R> {
             && voters.iter().filter(is_alive).count() > voters.len() / 2
     }
 
-    /// Re-evaluates whether this server can serve. If it cannot, rejects the waiting requests, so that their clients try another member.
+    /// Re-evaluates whether this server can serve. If it cannot, rejects the waiting requests, so
+    /// that their clients try another member.
     pub(super) fn update_serving_state(&mut self, now_ms: u64) {
-        let is_dead = |id| self.gossip.member(id).is_some_and(|member| member.state == GossipState::Dead);
+        let is_dead =
+            |id| self.gossip.member(id).is_some_and(|member| member.state == GossipState::Dead);
         let had_majority = !self.requests.lacks_majority();
         self.requests.update_outage_state(is_dead, context!(self), now_ms);
         if had_majority && self.requests.lacks_majority() {
-            self.advice_note().into_iter().for_each(|note| self.event(ReplicaEvent::AdviceNote(note)));
+            self.advice_note()
+                .into_iter()
+                .for_each(|note| self.event(ReplicaEvent::AdviceNote(note)));
         }
 
         let reason = self.call_rejection();
@@ -163,13 +201,16 @@ impl<R> Replica<R> {
         self.requests.report_outage(reason, &mut self.output);
     }
 
-    /// Asks the leader to transfer leadership to a third voter, because this server's forwarded writes do not reach it. The fault may be at either end of the link, so this server does not take over itself, and asks only rarely.
+    /// Asks the leader to transfer leadership to a third voter, because this server's forwarded
+    /// writes do not reach it. The fault may be at either end of the link, so this server does not
+    /// take over itself, and asks only rarely.
     fn ask_for_another_leader(&mut self, now_ms: u64) {
         let Some(leader) = self.leadership.connected_leader(&self.peers) else { return };
         let is_candidate = |id: &&NodeId| **id != leader && self.peers.is_connected(**id);
         let candidates = self.raft.configuration().voters.iter().filter(is_candidate);
         if self.requests.may_request_transfer(now_ms)
-            && let Some(&candidate) = candidates.min_by_key(|id| Reverse(self.peers.leader_health_of(**id)))
+            && let Some(&candidate) =
+                candidates.min_by_key(|id| Reverse(self.peers.leader_health_of(**id)))
             && self.request_transfer(Some(candidate), now_ms).is_ok()
         {
             self.requests.transfer_requested(self.raft.timing(), now_ms);

@@ -1,22 +1,28 @@
-//! The replica's accessors for the service and the driver: its status, its store, its memory use, and the reports of the other members.
+//! The replica's accessors for the service and the driver: its status, its store, its memory use,
+//! and the reports of the other members.
 //!
-//! The status never exposes a store that is being recovered. The commit index is not on disk, so the store of a restarted member may be behind what clients have seen. The member therefore reports a revision only once it has caught up with a leader.
+//! The status never exposes a store that is being recovered. The commit index is not on disk, so
+//! the store of a restarted member may be behind what clients have seen. The member therefore
+//! reports a revision only once it has caught up with a leader.
 
 use bytes::Bytes;
 
 use super::Replica;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::apply::FinalizeStatus;
-use crate::replica::capacity::{MemoryPressure, ClusterLogSpace, MemoryUsage};
+use crate::replica::capacity::{ClusterLogSpace, MemoryPressure, MemoryUsage};
 use crate::replica::message::{MemberCondition, PeerMessage};
 use crate::replica::report::{MemberProgress, MemberStatusReport};
-use crate::replica::status::{CapacityAlarms, StoreSummary, ServerRole, SlowComponents, ReplicaStatus};
+use crate::replica::status::{
+    CapacityAlarms, ReplicaStatus, ServerRole, SlowComponents, StoreSummary,
+};
 use crate::storage::DurableStorage;
 use crate::store::{Store, StoreReadHandle, Version};
-use crate::types::{StoreFormat, Lease, NodeId, QuotaState, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, Lease, NodeId, QuotaState, StoreFormat};
 use crate::{gossip, raft};
 
-/// Unapplied writes up to this size are too small to change the estimated cost of a transaction by much.
+/// Unapplied writes up to this size are too small to change the estimated cost of a transaction by
+/// much.
 const FEW_PENDING_BYTES: usize = 16 << 10;
 
 impl<R> Replica<R> {
@@ -65,7 +71,8 @@ impl<R> Replica<R> {
         self.store().get(key)
     }
 
-    /// Returns the store. While a snapshot is being loaded, the store holds only a part of the data.
+    /// Returns the store. While a snapshot is being loaded, the store holds only a part of the
+    /// data.
     #[must_use]
     pub fn store(&self) -> &Store {
         self.applier.store()
@@ -110,7 +117,10 @@ impl<R> Replica<R> {
         self.requests.is_caught_up_with_leader(&self.leadership)
     }
 
-    /// Returns whether this replica has caught up with a leader since it started, and is not replacing its store with a snapshot. Otherwise the store may lack entries of its own log, and cannot serve even a stale read. Restored data has no log, so it counts as caught up once its wait for a majority has timed out.
+    /// Returns whether this replica has caught up with a leader since it started, and is not
+    /// replacing its store with a snapshot. Otherwise the store may lack entries of its own log,
+    /// and cannot serve even a stale read. Restored data has no log, so it counts as caught up once
+    /// its wait for a majority has timed out.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
         self.requests.has_caught_up(&self.raft) && self.store().has_sorted_index()
@@ -174,7 +184,8 @@ impl<R> Replica<R> {
 
 /// The format of the store.
 impl<R> Replica<R> {
-    /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it waits for the result.
+    /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it
+    /// waits for the result.
     pub fn finalize_upgrade(&mut self, now_ms: u64) -> FinalizeStatus {
         self.applier.finalize_upgrade(&mut self.requests, context!(self), now_ms)
     }
@@ -197,8 +208,8 @@ impl<R> Replica<R> {
         members.map(|id| (id, self.peers.is_connected(id)))
     }
 
-    /// Returns the names of the servers whose release is too old for this one. Once this server is a member, only
-    /// other members count.
+    /// Returns the names of the servers whose release is too old for this one. Once this server is
+    /// a member, only other members count.
     #[must_use]
     pub fn outdated_servers(&self) -> Vec<String> {
         let configuration = self.raft.configuration();
@@ -216,7 +227,8 @@ impl<R> Replica<R> {
         name.cloned().unwrap_or_else(|| format!("the server {id}"))
     }
 
-    /// Returns the highest format that the store may reach through an upgrade that is logged, proposed or automatic.
+    /// Returns the highest format that the store may reach through an upgrade that is logged,
+    /// proposed or automatic.
     pub(super) fn highest_possible_format(&self) -> StoreFormat {
         self.stored_format().max(self.applier.proposed_format()).max(StoreFormat::AUTOMATIC)
     }
@@ -242,7 +254,8 @@ impl<R> Replica<R> {
         self.memory_usage().own_bytes()
     }
 
-    /// Returns the memory that counts against the limit, excluding the history, which can be compacted to make space for puts.
+    /// Returns the memory that counts against the limit, excluding the history, which can be
+    /// compacted to make space for puts.
     #[must_use]
     pub fn occupied_memory_bytes(&self) -> usize {
         self.capacity.occupied_bytes(self.store(), self.memory_usage())
@@ -259,11 +272,15 @@ impl<R> Replica<R> {
         self.capacity.lacks_memory(self.store(), self.memory_usage(), self.pending_bytes(), now_ms)
     }
 
-    /// Returns the size of the writes that are admitted but not applied, plus a fraction of the existing values that they may copy.
+    /// Returns the size of the writes that are admitted but not applied, plus a fraction of the
+    /// existing values that they may copy.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let copied_bytes = self.requests.copied_bytes() + self.applier.copied_bytes();
-        MemoryUsage::pending_bytes(self.requests.len_bytes() + self.applier.len_bytes(), copied_bytes)
+        MemoryUsage::pending_bytes(
+            self.requests.len_bytes() + self.applier.len_bytes(),
+            copied_bytes,
+        )
     }
 
     /// Returns whether a write waits to be proposed or forwarded.
@@ -272,7 +289,8 @@ impl<R> Replica<R> {
         self.requests.queued_bytes(false) + self.requests.queued_bytes(true) > 0
     }
 
-    /// Returns whether so many writes are unapplied that a new transaction may find much more data at apply than the store has now.
+    /// Returns whether so many writes are unapplied that a new transaction may find much more data
+    /// at apply than the store has now.
     #[must_use]
     pub fn is_store_behind(&self) -> bool {
         self.applier.is_full() || self.pending_bytes() > FEW_PENDING_BYTES
@@ -296,7 +314,8 @@ impl<R> Replica<R> {
         self.memory_pressure() >= MemoryPressure::Full
     }
 
-    /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the process above 9/8 of the memory limit.
+    /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the
+    /// process above 9/8 of the memory limit.
     #[must_use]
     pub fn has_memory_for(&self, bytes: usize) -> bool {
         self.capacity.has_memory_for(bytes, self.memory_usage())
@@ -308,7 +327,8 @@ impl<R> Replica<R> {
         self.persistence.disk_use().lacks_inodes
     }
 
-    /// Returns whether over 3/4 of the memory limit is in use, excluding the history. From 7/8 on, puts may be rejected.
+    /// Returns whether over 3/4 of the memory limit is in use, excluding the history. From 7/8 on,
+    /// puts may be rejected.
     #[must_use]
     pub fn is_store_nearly_full(&self) -> bool {
         self.capacity.is_nearly_exhausted(self.store(), self.memory_usage())
@@ -341,7 +361,8 @@ impl<R> Replica<R> {
 
 /// The state of all members.
 impl<R> Replica<R> {
-    /// Returns the replication progress of all members. A follower requests it from the leader, and returns `None` until the response has arrived.
+    /// Returns the replication progress of all members. A follower requests it from the leader, and
+    /// returns `None` until the response has arrived.
     pub fn member_progress(&mut self, now_ms: u64) -> Option<Vec<MemberProgress>> {
         if self.is_leader() {
             return Some(self.peers.progress_as_leader(&self.raft, now_ms));
@@ -354,7 +375,8 @@ impl<R> Replica<R> {
         self.peers.request_reports(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all connected members have sent a report that is fresh as of the request at `requested_ms`.
+    /// Returns whether all connected members have sent a report that is fresh as of the request at
+    /// `requested_ms`.
     #[must_use]
     pub fn has_reports(&self, requested_ms: u64) -> bool {
         self.peers.has_reports(self.raft.configuration(), requested_ms)
@@ -366,7 +388,8 @@ impl<R> Replica<R> {
         if id == self.id { Some(self.report()) } else { self.peers.report_of(id, now_ms) }
     }
 
-    /// Returns the additional status that came with a member's last report, or an empty one if there is none. For this server, returns its current state.
+    /// Returns the additional status that came with a member's last report, or an empty one if
+    /// there is none. For this server, returns its current state.
     #[must_use]
     pub fn condition_of(&self, id: NodeId) -> MemberCondition {
         if id != self.id {
@@ -389,10 +412,13 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the id, the name and the clock skew of each member that reports its time. The skew is a lower bound, in ms, on how far the member's clock is ahead of this server's; it is negative if the clock is behind.
+    /// Returns the id, the name and the clock skew of each member that reports its time. The skew
+    /// is a lower bound, in ms, on how far the member's clock is ahead of this server's; it is
+    /// negative if the clock is behind.
     pub fn clock_skews(&self) -> impl Iterator<Item = (NodeId, &str, i64)> {
         let members = self.raft.configuration().members.iter();
-        members.filter_map(|(id, member)| Some((*id, member.name.as_str(), self.peers.skew_ms(*id)?)))
+        members
+            .filter_map(|(id, member)| Some((*id, member.name.as_str(), self.peers.skew_ms(*id)?)))
     }
 
     /// Asks all members to count their clients' calls, and to send their latest usage reports.
@@ -400,7 +426,8 @@ impl<R> Replica<R> {
         self.peers.request_usage(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `requested_ms`.
+    /// Returns whether all connected members have sent a usage report that is fresh as of the
+    /// request at `requested_ms`.
     #[must_use]
     pub fn has_usages(&self, requested_ms: u64) -> bool {
         self.peers.has_usages(self.raft.configuration(), requested_ms)
@@ -424,7 +451,8 @@ impl<R> Replica<R> {
     }
 
     pub(super) fn send_report(&mut self, from: NodeId, now_ms: u64) {
-        let condition = Box::new(self.peers.add_clock_times(self.condition_of(self.id), from, now_ms));
+        let condition =
+            Box::new(self.peers.add_clock_times(self.condition_of(self.id), from, now_ms));
         self.output.send(from, PeerMessage::Condition(condition));
         self.output.send(from, PeerMessage::Report(Box::new(self.report())));
     }

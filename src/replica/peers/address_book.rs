@@ -1,6 +1,7 @@
 //! Compares addresses that are spelled differently, such as a host name and its IP address.
 //!
-//! Names are looked up only after a textual comparison has failed, so a join usually needs no DNS for this.
+//! Names are looked up only after a textual comparison has failed, so a join usually needs no DNS
+//! for this.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,9 +13,11 @@ use crate::types::{MAX_URLS, host_and_port};
 
 /// The pause between two lookups.
 const INTERVAL_MS: u64 = 1_000;
-/// The time for which a name is kept resolved after it was requested. A joining server repeats its requests more often than this.
+/// The time for which a name is kept resolved after it was requested. A joining server repeats its
+/// requests more often than this.
 const KEEP_MS: u64 = 10_000;
-/// The most names that are kept resolved: enough for two clusters with the maximum number of members and URLs.
+/// The most names that are kept resolved: enough for two clusters with the maximum number of
+/// members and URLs.
 const MAX_NAMES: usize = 2 * MAX_MEMBERS * MAX_URLS;
 
 /// The host names that address comparisons need, and the results of their last DNS lookup.
@@ -37,7 +40,8 @@ impl AddressBook {
         }
     }
 
-    /// Starts a lookup of the wanted names if one is due, and forgets the names that are no longer wanted.
+    /// Starts a lookup of the wanted names if one is due, and forgets the names that are no longer
+    /// wanted.
     pub(crate) fn refresh<R>(&mut self, output: &mut ReplicaOutput<R>, now_ms: u64) {
         self.wanted.retain(|_, until_ms| now_ms < *until_ms);
         self.resolved_addrs.retain(|name, _| self.wanted.contains_key(name));
@@ -49,7 +53,11 @@ impl AddressBook {
     }
 
     /// Stores the result of a DNS lookup, and schedules the next one.
-    pub(crate) fn resolved(&mut self, resolved_addrs: BTreeMap<String, Vec<SocketAddr>>, now_ms: u64) {
+    pub(crate) fn resolved(
+        &mut self,
+        resolved_addrs: BTreeMap<String, Vec<SocketAddr>>,
+        now_ms: u64,
+    ) {
         self.resolved_addrs = resolved_addrs;
         self.next_ms = now_ms + INTERVAL_MS;
     }
@@ -57,7 +65,9 @@ impl AddressBook {
     /// Returns whether two addresses are known to lead to the same socket.
     pub(crate) fn are_same_socket(&self, one: &str, other: &str) -> bool {
         one == other
-            || self.sockets(one).any(|socket| self.sockets(other).any(|candidate| candidate == socket))
+            || self
+                .sockets(one)
+                .any(|socket| self.sockets(other).any(|candidate| candidate == socket))
     }
 
     /// Returns whether an address has a name that was not looked up yet.
@@ -70,9 +80,11 @@ impl AddressBook {
         self.resolved_addrs.get(addr).is_some_and(Vec::is_empty)
     }
 
-    /// Returns whether `seed` might lead to the member address `addr`, because the ports match and a lookup is pending or has failed.
+    /// Returns whether `seed` might lead to the member address `addr`, because the ports match and
+    /// a lookup is pending or has failed.
     ///
-    /// If the seed is a name, a failed lookup of the member's name does not count. A member's DNS name may disappear when it goes down, which is no evidence that it is that seed.
+    /// If the seed is a name, a failed lookup of the member's name does not count. A member's DNS
+    /// name may disappear when it goes down, which is no evidence that it is that seed.
     pub(crate) fn may_lead_to(&self, seed: &str, addr: &str) -> bool {
         let has_failed = self.is_unresolved(if is_name(seed) { seed } else { addr });
         let is_unknown = has_failed || self.is_pending(seed) || self.is_pending(addr);

@@ -1,6 +1,10 @@
-//! Detects skew between the wall clocks of the members, because authentication tokens expire by those clocks.
+//! Detects skew between the wall clocks of the members, because authentication tokens expire by
+//! those clocks.
 //!
-//! Each [`MemberCondition`] carries the time at which it was sent. If that time is in the receiver's future, the sender's clock is ahead by at least the difference. The receiver sends this result back in its own messages. A delay can only lower the result, so a slow link or a pause never looks like skew.
+//! Each [`MemberCondition`] carries the time at which it was sent. If that time is in the
+//! receiver's future, the sender's clock is ahead by at least the difference. The receiver sends
+//! this result back in its own messages. A delay can only lower the result, so a slow link or a
+//! pause never looks like skew.
 
 use super::{PeerRecord, PeerTable};
 use crate::replica::action::ReplicaEvent;
@@ -12,7 +16,8 @@ use crate::types::{Configuration, NodeId};
 pub const MAX_SKEW_MS: u64 = 1_000;
 
 impl PeerRecord {
-    /// Returns a lower bound on how far the peer's clock is ahead of this server's; negative if it is behind.
+    /// Returns a lower bound on how far the peer's clock is ahead of this server's; negative if it
+    /// is behind.
     fn skew_ms(&self) -> Option<i64> {
         let (ahead_ms, behind_ms) = self.clock.filter(|_| self.is_connected())?;
         let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
@@ -26,14 +31,29 @@ impl PeerTable {
         self.epoch_ms = Some(unix_ms.saturating_sub(now_ms));
     }
 
-    /// Adds this server's current time, and the skew that it has measured for the peer `to`, to an outgoing `condition`.
-    pub(crate) fn add_clock_times(&self, condition: MemberCondition, to: NodeId, now_ms: u64) -> MemberCondition {
+    /// Adds this server's current time, and the skew that it has measured for the peer `to`, to an
+    /// outgoing `condition`.
+    pub(crate) fn add_clock_times(
+        &self,
+        condition: MemberCondition,
+        to: NodeId,
+        now_ms: u64,
+    ) -> MemberCondition {
         let (receiver_ahead_ms, _) =
             self.records.get(&to).and_then(|peer| peer.clock).unwrap_or_default();
-        MemberCondition { unix_ms: self.epoch_ms.map(|epoch_ms| epoch_ms + now_ms), receiver_ahead_ms, ..condition }
+        MemberCondition {
+            unix_ms: self.epoch_ms.map(|epoch_ms| epoch_ms + now_ms),
+            receiver_ahead_ms,
+            ..condition
+        }
     }
 
-    pub(super) fn compare_clocks(&mut self, from: NodeId, condition: &MemberCondition, now_ms: u64) {
+    pub(super) fn compare_clocks(
+        &mut self,
+        from: NodeId,
+        condition: &MemberCondition,
+        now_ms: u64,
+    ) {
         self.record(from).clock =
             condition.unix_ms.zip(self.epoch_ms).map(|(unix_ms, epoch_ms)| {
                 (unix_ms.saturating_sub(epoch_ms + now_ms), condition.receiver_ahead_ms)
@@ -54,11 +74,15 @@ impl PeerTable {
         for (id, member) in &configuration.members {
             let Some(peer) = self.records.get_mut(id) else { continue };
             let Some(skew_ms) = peer.skew_ms() else { continue };
-            // The limit is halved once a skew is logged, so that a skew near the limit is not logged again and again.
+            // The limit is halved once a skew is logged, so that a skew near the limit is not
+            // logged again and again.
             let limit_ms = if peer.is_skewed { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
             let is_skewed = skew_ms.unsigned_abs() >= limit_ms;
             if std::mem::replace(&mut peer.is_skewed, is_skewed) != is_skewed {
-                output.event(ReplicaEvent::ClockSkew(member.name.clone(), is_skewed.then_some(skew_ms)));
+                output.event(ReplicaEvent::ClockSkew(
+                    member.name.clone(),
+                    is_skewed.then_some(skew_ms),
+                ));
             }
         }
     }
@@ -84,7 +108,11 @@ mod tests {
         for (ahead_ms, delay_ms, measured_ms) in [(600_000, 10, 599_990), (0, 30_000, 0)] {
             let mut early = peers(ahead_ms);
             let mut late = peers(0);
-            late.condition_received(OTHER, early.add_clock_times(MemberCondition::default(), OTHER, 0), delay_ms);
+            late.condition_received(
+                OTHER,
+                early.add_clock_times(MemberCondition::default(), OTHER, 0),
+                delay_ms,
+            );
             let answer = late.add_clock_times(MemberCondition::default(), OTHER, delay_ms);
             early.condition_received(OTHER, answer, 2 * delay_ms);
             assert_eq!(
@@ -98,11 +126,16 @@ mod tests {
     fn a_skew_and_its_end_are_logged_once_and_an_older_release_has_none() {
         let mut peers = peers(0);
         let mut output = ReplicaOutput::<()>::new(false);
-        let member = ClusterMember { name: "b".into(), peer_addr: "b:1".into(), rpc_addr: "b:2".into() };
+        let member =
+            ClusterMember { name: "b".into(), peer_addr: "b:1".into(), rpc_addr: "b:2".into() };
         let configuration =
             Configuration { members: [(OTHER, member)].into(), ..Configuration::default() };
         for unix_ms in [Some(999), Some(1_000), Some(990), Some(u64::MAX), Some(0), None] {
-            peers.condition_received(OTHER, MemberCondition { unix_ms, ..MemberCondition::default() }, 0);
+            peers.condition_received(
+                OTHER,
+                MemberCondition { unix_ms, ..MemberCondition::default() },
+                0,
+            );
             peers.report_skews(&configuration, &mut output);
         }
         let logged = std::iter::from_fn(|| match output.next_action()? {

@@ -1,8 +1,16 @@
-//! Keeps one record for each other server: the state of its link, and what it has reported about itself.
+//! Keeps one record for each other server: the state of its link, and what it has reported about
+//! itself.
 //!
-//! A peer reports its latest data format once, when it connects. That may be before gossip has discovered the peer, and the connection may outlast the peer's entry in gossip. So the record of an *unknown peer*, which this server does not dial and gossip does not list, is dropped only when there are too many.
+//! A peer reports its latest data format once, when it connects. That may be before gossip has
+//! discovered the peer, and the connection may outlast the peer's entry in gossip. So the record of
+//! an *unknown peer*, which this server does not dial and gossip does not list, is dropped only
+//! when there are too many.
 //!
-//! A release forms a cluster only with the one before it. A peer is *outdated* once it has reported an older format or release generation. It then counts as disconnected, and only peer info messages are exchanged with it, so it gets no entry and no vote. An upgraded process keeps its node id, and its first peer info ends the rejection. A peer that has sent no peer info is not considered outdated for that.
+//! A release forms a cluster only with the one before it. A peer is *outdated* once it has reported
+//! an older format or release generation. It then counts as disconnected, and only peer info
+//! messages are exchanged with it, so it gets no entry and no vote. An upgraded process keeps its
+//! node id, and its first peer info ends the rejection. A peer that has sent no peer info is not
+//! considered outdated for that.
 
 mod address_book;
 mod clocks;
@@ -24,17 +32,20 @@ use super::output::ReplicaOutput;
 use super::report::MemberStatusReport;
 use crate::raft::LeaderHealth;
 use crate::types::{
-    CertificateWarnings, Configuration, StoreFormat, LogSpace, NodeId, PeerInfo, addresses,
+    CertificateWarnings, Configuration, LogSpace, NodeId, PeerInfo, StoreFormat, addresses,
 };
 use reports::ReportRequests;
 use udp::UdpWarning;
 use usage::UsageReporting;
 
-/// The most records that are kept for peers that this server does not dial and gossip does not list.
+/// The most records that are kept for peers that this server does not dial and gossip does not
+/// list.
 const MAX_UNKNOWN_PEERS: usize = MAX_MEMBERS;
-/// The time within which a peer that has moved to a new address sends its peer info after it connects.
+/// The time within which a peer that has moved to a new address sends its peer info after it
+/// connects.
 const PEER_INFO_WAIT_MS: u64 = 1_500;
-/// The time after which an outdated peer without a link counts as stopped. A running one dials more often.
+/// The time after which an outdated peer without a link counts as stopped. A running one dials more
+/// often.
 const OUTDATED_MS: u64 = 30_000;
 
 /// The state of the link to one peer, and what the peer has reported about itself.
@@ -50,21 +61,27 @@ struct PeerRecord {
     format: Option<StoreFormat>,
     /// The time at which the peer last connected to this server.
     linked_ms: u64,
-    /// Set once [`PEER_INFO_WAIT_MS`] have passed since the peer connected, so that any peer info with a new address has arrived.
+    /// Set once [`PEER_INFO_WAIT_MS`] have passed since the peer connected, so that any peer info
+    /// with a new address has arrived.
     is_info_wait_over: bool,
     peer_info: Option<PeerInfo>,
-    /// Set if the last peer info had the setting `non-voter`. Unlike the peer info, this is kept across reconnects.
+    /// Set if the last peer info had the setting `non-voter`. Unlike the peer info, this is kept
+    /// across reconnects.
     is_non_voter: bool,
-    /// The free space of the peer's log if it is short of space, and the time at which this report expires. A follower has this only for the leader, and infers it from the leader's rejections.
+    /// The free space of the peer's log if it is short of space, and the time at which this report
+    /// expires. A follower has this only for the leader, and infers it from the leader's
+    /// rejections.
     log_space: Option<(LogSpace, u64)>,
     /// The peer's last status report, and the time of its arrival.
     report: Option<(MemberStatusReport, u64)>,
     condition: Option<MemberCondition>,
     /// The time at which the peer is next asked for a report, even if no client wants one.
     poll_at_ms: u64,
-    /// The memory limit in the peer's last report. It is kept while the peer is down, because the peer must be able to load the history when it returns.
+    /// The memory limit in the peer's last report. It is kept while the peer is down, because the
+    /// peer must be able to load the history when it returns.
     max_memory_bytes: Option<usize>,
-    /// Lower bounds, in ms, on how far the peer's clock is ahead of this server's, and how far it is behind.
+    /// Lower bounds, in ms, on how far the peer's clock is ahead of this server's, and how far it
+    /// is behind.
     clock: Option<(u64, u64)>,
     /// Set if the peer's clock skew has been logged, and its end has not.
     is_skewed: bool,
@@ -86,11 +103,13 @@ pub(crate) struct PeerTable {
     /// The peer info that this server sends to its peers.
     pub(crate) own_info: PeerInfo,
     records: BTreeMap<NodeId, PeerRecord>,
-    /// Set if any peer may be short of log space. While it is false, the admission of a write skips the lookups.
+    /// Set if any peer may be short of log space. While it is false, the admission of a write skips
+    /// the lookups.
     has_full_logs: bool,
     /// The Unix time at which this server's monotonic clock was 0.
     epoch_ms: Option<u64>,
-    /// The warnings about this server's own certificates, which it reports to its peers. `None` without TLS.
+    /// The warnings about this server's own certificates, which it reports to its peers. `None`
+    /// without TLS.
     pub(crate) own_certificates: Option<CertificateWarnings>,
     report_requests: ReportRequests,
     usage: UsageReporting,
@@ -144,7 +163,8 @@ impl PeerTable {
         }
     }
 
-    /// Drops the oldest records of peers that this server does not dial and gossip does not list, if there are too many.
+    /// Drops the oldest records of peers that this server does not dial and gossip does not list,
+    /// if there are too many.
     pub(crate) fn forget_unknown_peers(&mut self, is_in_gossip: impl Fn(NodeId) -> bool) {
         if self.records.len() <= MAX_UNKNOWN_PEERS {
             return;
@@ -192,7 +212,8 @@ impl PeerTable {
         self.ids(PeerRecord::is_connected)
     }
 
-    /// Records that a peer has connected to this server. It may be a new process with other settings, so its earlier peer info and clock skew are discarded.
+    /// Records that a peer has connected to this server. It may be a new process with other
+    /// settings, so its earlier peer info and clock skew are discarded.
     pub(crate) fn peer_connected(&mut self, id: NodeId, latest: StoreFormat, now_ms: u64) {
         let peer = self.record(id);
         peer.format = Some(latest);
@@ -210,11 +231,20 @@ impl PeerTable {
         }
     }
 
-    /// Returns whether a peer has connected to this server, and has had time to report a new address without doing so. It is then assumed to be at its address in the log.
-    pub(crate) fn has_dialed_from_logged_address(&self, id: NodeId, configuration: &Configuration) -> bool {
+    /// Returns whether a peer has connected to this server, and has had time to report a new
+    /// address without doing so. It is then assumed to be at its address in the log.
+    pub(crate) fn has_dialed_from_logged_address(
+        &self,
+        id: NodeId,
+        configuration: &Configuration,
+    ) -> bool {
         let has_logged_address = |PeerInfo { peer_urls, .. }: &PeerInfo| {
-            configuration.member_list.entry_of(id).is_some_and(|entry| entry.advertised == *peer_urls)
-                || addresses(peer_urls).any(|addr| !configuration.is_member_at_other_addr(id, &addr))
+            configuration
+                .member_list
+                .entry_of(id)
+                .is_some_and(|entry| entry.advertised == *peer_urls)
+                || addresses(peer_urls)
+                    .any(|addr| !configuration.is_member_at_other_addr(id, &addr))
         };
         let peer = self.records.get(&id).filter(|peer| peer.is_info_wait_over);
         peer.is_some_and(|peer| peer.peer_info.as_ref().is_none_or(has_logged_address))
@@ -235,7 +265,8 @@ impl PeerTable {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.format?)))
     }
 
-    /// Records that a peer runs a release that is too old. Returns false if that was already recorded.
+    /// Records that a peer runs a release that is too old. Returns false if that was already
+    /// recorded.
     pub(crate) fn mark_outdated(&mut self, id: NodeId) -> bool {
         !std::mem::replace(&mut self.record(id).is_outdated, true)
     }
@@ -248,14 +279,16 @@ impl PeerTable {
         self.ids(|peer| peer.is_outdated)
     }
 
-    /// Clears the outdated flag of peers that appear to have stopped. A peer that returns reports its release again.
+    /// Clears the outdated flag of peers that appear to have stopped. A peer that returns reports
+    /// its release again.
     pub(crate) fn forget_outdated(&mut self, now_ms: u64) {
         for peer in self.records.values_mut() {
             peer.is_outdated &= peer.is_link_up || now_ms < peer.linked_ms + OUTDATED_MS;
         }
     }
 
-    /// Returns whether `action` may be executed. An outdated peer must get no message other than peer info.
+    /// Returns whether `action` may be executed. An outdated peer must get no message other than
+    /// peer info.
     pub(crate) fn allows(&self, action: &ReplicaAction) -> bool {
         let ReplicaAction::Send { to, message } = action else { return true };
         matches!(message, PeerMessage::PeerInfo(_)) || !self.is_outdated(*to)
@@ -324,7 +357,8 @@ impl PeerTable {
         }
     }
 
-    /// Returns the free space in the log of a peer. Without a report, the peer is assumed to have enough.
+    /// Returns the free space in the log of a peer. Without a report, the peer is assumed to have
+    /// enough.
     pub(crate) fn log_space_of(&self, id: NodeId) -> LogSpace {
         let record = if self.has_full_logs { self.records.get(&id) } else { None };
         record.and_then(|peer| peer.log_space).map_or(LogSpace::Enough, |(log_space, _)| log_space)
@@ -359,7 +393,10 @@ mod tests {
 
     fn set_links(peers: &mut PeerTable, ids: &[NodeId]) {
         let addr = "peer:8401".to_owned();
-        peers.set_links(&ids.iter().map(|id| (id, &addr)).collect(), &mut ReplicaOutput::<()>::new(false));
+        peers.set_links(
+            &ids.iter().map(|id| (id, &addr)).collect(),
+            &mut ReplicaOutput::<()>::new(false),
+        );
     }
 
     #[test]
@@ -399,7 +436,9 @@ mod tests {
         let mut peers = PeerTable::new(NodeId(1), PeerInfo::default());
         let member = NodeId(2);
         let gossiping = NodeId(3);
-        [member, gossiping].into_iter().for_each(|id| peers.peer_connected(id, StoreFormat::LATEST, 0));
+        [member, gossiping]
+            .into_iter()
+            .for_each(|id| peers.peer_connected(id, StoreFormat::LATEST, 0));
         set_links(&mut peers, &[member]);
         // Peers that connect later have lower ids, so that the order of ids does not decide.
         let unknown_peers = Vec::from_iter((10..1_000).rev().map(NodeId));

@@ -7,7 +7,8 @@
 //!                     <── Progress ───────────
 //! ```
 //!
-//! Even without a client, a member requests a report after each new connection and then every few seconds, to learn the memory limits and the clocks of the other members.
+//! Even without a client, a member requests a report after each new connection and then every few
+//! seconds, to learn the memory limits and the clocks of the other members.
 
 use super::PeerTable;
 use crate::raft::Raft;
@@ -26,7 +27,8 @@ pub(super) const POLL_MS: u64 = 5_000;
 /// The time after which an unanswered poll for a report is repeated.
 const POLL_RETRY_MS: u64 = 1_000;
 
-/// Rate-limits this server's requests for reports and for replication progress, and caches the latter.
+/// Rate-limits this server's requests for reports and for replication progress, and caches the
+/// latter.
 #[derive(Debug, Default)]
 pub(super) struct ReportRequests {
     request_reports_at_ms: u64,
@@ -73,7 +75,8 @@ impl PeerTable {
         }
     }
 
-    /// Returns the lowest memory limit among this server's `own_bytes` and those that the other members have reported.
+    /// Returns the lowest memory limit among this server's `own_bytes` and those that the other
+    /// members have reported.
     pub(crate) fn lowest_memory_limit_bytes(
         &self,
         configuration: &Configuration,
@@ -84,7 +87,8 @@ impl PeerTable {
         limits.fold(own_bytes, usize::min)
     }
 
-    /// Returns a warning if a non-voter has the lowest memory limit, and that is less than 3/4 of this server's `own_bytes`. The lowest limit bounds the history of all members.
+    /// Returns a warning if a non-voter has the lowest memory limit, and that is less than 3/4 of
+    /// this server's `own_bytes`. The lowest limit bounds the history of all members.
     pub(crate) fn small_non_voter_warning(
         &self,
         configuration: &Configuration,
@@ -99,19 +103,27 @@ impl PeerTable {
                     .is_some_and(|peer| peer.max_memory_bytes == Some(lowest_bytes))
         })?;
 
-        let warning =
-            || ReplicaEvent::SmallNonVoter { name: member.name.clone(), max_memory_bytes: lowest_bytes };
+        let warning = || ReplicaEvent::SmallNonVoter {
+            name: member.name.clone(),
+            max_memory_bytes: lowest_bytes,
+        };
         (lowest_bytes < own_bytes / 4 * 3).then(warning)
     }
 
-    /// Returns whether all connected members have sent a report that is fresh as of the request at `requested_ms`.
+    /// Returns whether all connected members have sent a report that is fresh as of the request at
+    /// `requested_ms`.
     pub(crate) fn has_reports(&self, configuration: &Configuration, requested_ms: u64) -> bool {
         let is_new = |(_, at_ms): &(MemberStatusReport, u64)| at_ms + FRESH_MS > requested_ms;
         let mut asked = self.connected().filter(|id| configuration.contains(*id));
         asked.all(|id| self.records[&id].report.as_ref().is_some_and(is_new))
     }
 
-    pub(crate) fn report_received(&mut self, from: NodeId, report: MemberStatusReport, now_ms: u64) {
+    pub(crate) fn report_received(
+        &mut self,
+        from: NodeId,
+        report: MemberStatusReport,
+        now_ms: u64,
+    ) {
         let peer = self.record(from);
         peer.max_memory_bytes = usize::try_from(report.max_memory_bytes).ok();
         peer.report = Some((report, now_ms));
@@ -124,7 +136,12 @@ impl PeerTable {
         (now_ms < at_ms + KEEP_MS).then(|| report.clone())
     }
 
-    pub(crate) fn condition_received(&mut self, from: NodeId, condition: MemberCondition, now_ms: u64) {
+    pub(crate) fn condition_received(
+        &mut self,
+        from: NodeId,
+        condition: MemberCondition,
+        now_ms: u64,
+    ) {
         self.compare_clocks(from, &condition, now_ms);
         self.record(from).condition = Some(condition);
     }
@@ -146,7 +163,8 @@ impl PeerTable {
         others.chain([own]).collect()
     }
 
-    /// Returns the replication progress from the leader's last response, if that is fresh. Otherwise requests it from `leader`, and returns `None`.
+    /// Returns the replication progress from the leader's last response, if that is fresh.
+    /// Otherwise requests it from `leader`, and returns `None`.
     pub(crate) fn request_progress<R>(
         &mut self,
         leader: Option<NodeId>,

@@ -1,6 +1,9 @@
-//! Warns if UDP is blocked: a peer keeps responding over its TCP link, but responds to no gossip ping.
+//! Warns if UDP is blocked: a peer keeps responding over its TCP link, but responds to no gossip
+//! ping.
 //!
-//! An open link does not prove that the peer is running, because the link to a frozen or partitioned peer stays open until its timeout. The proof is the [report](super::reports) that each member sends every few seconds.
+//! An open link does not prove that the peer is running, because the link to a frozen or
+//! partitioned peer stays open until its timeout. The proof is the [report](super::reports) that
+//! each member sends every few seconds.
 
 use super::reports::POLL_MS;
 use super::{PeerRecord, PeerTable};
@@ -12,7 +15,8 @@ use crate::replica::output::ReplicaOutput;
 const PROOF_MS: u64 = 2 * POLL_MS;
 /// The least time from the first unanswered ping to the last one. A shorter loss is not reported.
 const MIN_SILENCE_MS: u64 = 2 * PROOF_MS;
-/// The least number of unanswered pings for a warning. It is low because a node whose probes fail pings a member only every few seconds.
+/// The least number of unanswered pings for a warning. It is low because a node whose probes fail
+/// pings a member only every few seconds.
 const MIN_PINGS: u64 = 5;
 /// The time to wait for the ack of the last ping before the warning is logged.
 const ACK_WAIT_MS: u64 = 3_000;
@@ -22,7 +26,8 @@ const REPEAT_MS: u64 = 300_000;
 /// The timers of the warning about one peer.
 #[derive(Debug, Default)]
 pub(super) struct UdpWarning {
-    /// The time at which the wait for an ack ends. It is set only while the peer has been silent over UDP for long enough.
+    /// The time at which the wait for an ack ends. It is set only while the peer has been silent
+    /// over UDP for long enough.
     due_ms: Option<u64>,
     /// The time before which the warning is not repeated.
     muted_until_ms: u64,
@@ -65,7 +70,8 @@ impl PeerTable {
         now_ms: u64,
     ) {
         for (&id, peer) in &mut self.records {
-            // An unanswered ping shows that UDP is blocked only if the peer is known to be running, so discard the others.
+            // An unanswered ping shows that UDP is blocked only if the peer is known to be running,
+            // so discard the others.
             if !peer.answers_over_link(now_ms) {
                 gossip.reset_unacked_pings(id);
             }
@@ -144,7 +150,8 @@ mod tests {
         }
     }
 
-    /// Runs two nodes through phases, each for some seconds. Returns the seconds of the first node's warnings.
+    /// Runs two nodes through phases, each for some seconds. Returns the seconds of the first
+    /// node's warnings.
     fn warnings(phases: &[(Phase, u64)], is_tunnelled: bool) -> Vec<u64> {
         let mut local = node(1, is_tunnelled);
         let mut remote = node(PEER.0, is_tunnelled);

@@ -39,11 +39,13 @@ impl PeerTable {
         self.usage_requested(now_ms);
         if now_ms >= self.usage.request_at_ms {
             self.usage.request_at_ms = now_ms + FRESH_MS;
-            self.connected_members(configuration).for_each(|id| output.send(id, PeerMessage::UsageRequest));
+            self.connected_members(configuration)
+                .for_each(|id| output.send(id, PeerMessage::UsageRequest));
         }
     }
 
-    /// Handles a request for usage: keeps this server counting calls, and returns its last report. The report is empty if the server was not counting.
+    /// Handles a request for usage: keeps this server counting calls, and returns its last report.
+    /// The report is empty if the server was not counting.
     pub(crate) fn usage_requested(&mut self, now_ms: u64) -> Bytes {
         if !self.is_usage_wanted(now_ms) {
             self.usage.report = Bytes::new();
@@ -65,10 +67,12 @@ impl PeerTable {
         self.record(from).usage = Some((Bytes::copy_from_slice(report), now_ms));
     }
 
-    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `requested_ms`.
+    /// Returns whether all connected members have sent a usage report that is fresh as of the
+    /// request at `requested_ms`.
     pub(crate) fn has_usages(&self, configuration: &Configuration, requested_ms: u64) -> bool {
         let is_new = |(_, at_ms): &(Bytes, u64)| at_ms + FRESH_MS > requested_ms;
-        self.connected_members(configuration).all(|id| self.records[&id].usage.as_ref().is_some_and(is_new))
+        self.connected_members(configuration)
+            .all(|id| self.records[&id].usage.as_ref().is_some_and(is_new))
     }
 
     /// Returns the usage report of a member, or `None` if it has not responded recently.

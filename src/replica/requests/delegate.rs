@@ -1,10 +1,12 @@
-//! Lets a follower whose log is full delegate deletes to the leader, which executes them and returns the result.
+//! Lets a follower whose log is full delegate deletes to the leader, which executes them and
+//! returns the result.
 //!
 //! ```text
 //!   follower ── Delegate ──> leader: commits and applies ── DelegateResult ──> follower ──> client
 //! ```
 //!
-//! Ordinary forwarding does not work here. A member responds to a forwarded write when it applies it, and it can apply only entries that fit into its own log.
+//! Ordinary forwarding does not work here. A member responds to a forwarded write when it applies
+//! it, and it can apply only entries that fit into its own log.
 
 use bytes::Bytes;
 
@@ -18,16 +20,19 @@ use crate::replica::output::ReplicaOutput;
 use crate::replica::peers::PeerTable;
 use crate::store::{ApplyOutcome, CommandEffect, Store};
 use crate::types::{
-    Command, CommandError, CommandIter, LeaseCommand, LogSpace, MAX_TXN_BYTES, NodeId, response_bytes,
+    Command, CommandError, CommandIter, LeaseCommand, LogSpace, MAX_TXN_BYTES, NodeId,
+    response_bytes,
 };
 
 /// The most delegated commands in flight.
 const MAX_DELEGATED: usize = 1 << 10;
-/// The largest response that the leader sends back. For a larger one, the client is told that the outcome is unknown.
+/// The largest response that the leader sends back. For a larger one, the client is told that the
+/// outcome is unknown.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 impl<R> PendingRequests<R> {
-    /// Returns the leader if a command can be delegated to it. The caller has found that this server's log has no space for the command.
+    /// Returns the leader if a command can be delegated to it. The caller has found that this
+    /// server's log has no space for the command.
     pub(crate) fn delegate_for(
         &self,
         command: &Command,
@@ -38,11 +43,13 @@ impl<R> PendingRequests<R> {
         let inner = if let Command::AsUser(_, command) = command { &**command } else { command };
         if let Command::Lease(LeaseCommand::Renew(_)) | Command::Auth(_) | Command::Quota(_) = inner
         {
-            // The response to these commands is built from this member's store, which would not have applied them.
+            // The response to these commands is built from this member's store, which would not
+            // have applied them.
             return None;
         }
         let leader = leadership.connected_leader(peers)?;
-        let has_space = needed_space(store, command) <= peers.log_space_of(leader).min(LogSpace::DeletesOnly);
+        let has_space =
+            needed_space(store, command) <= peers.log_space_of(leader).min(LogSpace::DeletesOnly);
         let is_open = !self.awaits_upgrade && self.writes.forwarded.len() < MAX_DELEGATED;
         (has_space && is_open).then_some(leader)
     }
@@ -60,7 +67,8 @@ impl<R> PendingRequests<R> {
         output.send(leader, PeerMessage::Delegate { id, command });
     }
 
-    /// Queues a command that a follower has delegated. If admission has produced a `failure`, sends that to the follower instead.
+    /// Queues a command that a follower has delegated. If admission has produced a `failure`, sends
+    /// that to the follower instead.
     pub(crate) fn write_delegated(
         &mut self,
         (from, id): (NodeId, u64),
@@ -93,7 +101,11 @@ impl<R> PendingRequests<R> {
     ) {
         match &applied.result {
             Ok(CommandEffect::Txn(response)) if response_bytes(response) > MAX_RESPONSE_BYTES => {
-                self.fail(vec![WriteWaiter::Delegated { from, id }], RequestFailure::OutcomeUnknown, output);
+                self.fail(
+                    vec![WriteWaiter::Delegated { from, id }],
+                    RequestFailure::OutcomeUnknown,
+                    output,
+                );
             }
             _ => output.send(from, PeerMessage::DelegateResult { id, applied }),
         }
@@ -110,7 +122,8 @@ impl<R> PendingRequests<R> {
         let Some(batch) = self.writes.take_forwarded(from, id) else { return };
         match <[WriteWaiter<R>; 1]>::try_from(batch.waiters) {
             Ok([WriteWaiter::Local(reply)]) => output.written(vec![(reply, applied)]),
-            // A delegated command has exactly one local waiter. Only a faulty leader sends a result for another batch.
+            // A delegated command has exactly one local waiter. Only a faulty leader sends a result
+            // for another batch.
             Ok(other) => self.fail(other.into(), RequestFailure::OutcomeUnknown, output),
             Err(others) => self.fail(others, RequestFailure::OutcomeUnknown, output),
         }

@@ -1,4 +1,5 @@
-//! Forwards the writes of a follower's clients to the leader, in a way that lets the follower determine their outcome from the log.
+//! Forwards the writes of a follower's clients to the leader, in a way that lets the follower
+//! determine their outcome from the log.
 //!
 //! ```text
 //!   follower ── Propose(term, batch id, commands) ──> leader: logs the batch id, then the commands
@@ -8,24 +9,31 @@
 //!     a later id of its own, or a later term          can never be committed, and is sent again
 //! ```
 //!
-//! This works because the leader appends a batch only in the term that the batch states, and the batches of one follower process (their *origin*) only in ascending order. No response is needed, so neither a broken link nor the leader's death leaves an outcome unknown. Only a snapshot that replaces those entries does. If a batch may be lost, the follower sends an empty batch after it, whose id in the log settles the outcome.
+//! This works because the leader appends a batch only in the term that the batch states, and the
+//! batches of one follower process (their *origin*) only in ascending order. No response is needed,
+//! so neither a broken link nor the leader's death leaves an outcome unknown. Only a snapshot that
+//! replaces those entries does. If a batch may be lost, the follower sends an empty batch after it,
+//! whose id in the log settles the outcome.
 //!
-//! Lease renewals overtake other batches, and may safely be applied twice. They are sent as `Forward` instead: the leader responds with their position in the log, and a lost response leaves the outcome unknown.
+//! Lease renewals overtake other batches, and may safely be applied twice. They are sent as
+//! `Forward` instead: the leader responds with their position in the log, and a lost response
+//! leaves the outcome unknown.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use super::PendingRequests;
-use super::writes::{WriteBatch, BatchClass, PositionNotice, WriteWaiter};
-use crate::replica::context::{ReplicaContext, LeadershipView};
+use super::writes::{BatchClass, PositionNotice, WriteBatch, WriteWaiter};
+use crate::replica::context::{LeadershipView, ReplicaContext};
 use crate::replica::failure::RequestFailure;
 use crate::replica::flow::BatchRoute;
-use crate::replica::message::{PeerMessage, BatchPosition, ForwardedProposal, ProposalReceipt};
+use crate::replica::message::{BatchPosition, ForwardedProposal, PeerMessage, ProposalReceipt};
 use crate::replica::output::ReplicaOutput;
 use crate::types::{BatchId, Index, NodeId};
 
-/// The most follower processes whose last batch id a leader remembers. It allows for many restarts of each member.
+/// The most follower processes whose last batch id a leader remembers. It allows for many restarts
+/// of each member.
 const MAX_ORIGINS: usize = 256;
 /// The most times that the pause between two empty probe batches doubles.
 const MAX_DOUBLINGS: u32 = 5;
@@ -33,16 +41,21 @@ const MAX_DOUBLINGS: u32 = 5;
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
 pub(super) struct ForwardingState {
-    /// The time at which proposals that still have no outcome may be lost, so that an empty batch is sent to find out.
+    /// The time at which proposals that still have no outcome may be lost, so that an empty batch
+    /// is sent to find out.
     overdue_at_ms: u64,
-    /// The number of empty batches that the leader has queued since the last non-empty one. Each doubles the pause before the next, so that they do not fill the queue of a leader with a slow disk.
+    /// The number of empty batches that the leader has queued since the last non-empty one. Each
+    /// doubles the pause before the next, so that they do not fill the queue of a leader with a
+    /// slow disk.
     doublings: u32,
-    /// On the leader: the id of the last proposal from each follower process, the most recent first.
+    /// On the leader: the id of the last proposal from each follower process, the most recent
+    /// first.
     last_received: VecDeque<BatchId>,
 }
 
 impl ForwardingState {
-    /// Records the id of a received proposal. Returns false if the proposal is a duplicate, or a later one from the same process has overtaken it.
+    /// Records the id of a received proposal. Returns false if the proposal is a duplicate, or a
+    /// later one from the same process has overtaken it.
     fn record_if_newer(&mut self, id: BatchId) -> bool {
         let known = self.last_received.iter().position(|last| last.origin == id.origin);
         if known.is_some_and(|at| self.last_received[at].number >= id.number) {
@@ -62,7 +75,8 @@ impl<R> PendingRequests<R> {
             return;
         };
         if cx.raft.awaits_snapshot() {
-            // Installing the expected snapshot would leave the outcome of all writes in flight unknown, so keep them queued.
+            // Installing the expected snapshot would leave the outcome of all writes in flight
+            // unknown, so keep them queued.
             return;
         }
 
@@ -79,7 +93,8 @@ impl<R> PendingRequests<R> {
             }
         }
 
-        // Proposals may have been lost. Once a later, empty batch is committed, the log shows their outcome.
+        // Proposals may have been lost. Once a later, empty batch is committed, the log shows their
+        // outcome.
         if now_ms >= self.forwarding.overdue_at_ms
             && self.writes.forwarded.values().any(|batch| batch.term == Some(term))
         {
@@ -108,10 +123,14 @@ impl<R> PendingRequests<R> {
         self.forwarding.overdue_at_ms = now_ms + pause_ms;
         let term = cx.leadership.term.0;
         let BatchId { origin, number } = id;
-        cx.output.send(leader, PeerMessage::Propose(ForwardedProposal { term, origin, number, commands }));
+        cx.output.send(
+            leader,
+            PeerMessage::Propose(ForwardedProposal { term, origin, number, commands }),
+        );
     }
 
-    /// Handles lost messages to or from `peer`. Fails the batches that need its response, and makes an empty batch due, which settles the outcome of the proposals.
+    /// Handles lost messages to or from `peer`. Fails the batches that need its response, and makes
+    /// an empty batch due, which settles the outcome of the proposals.
     pub(super) fn forwards_lost(
         &mut self,
         peer: NodeId,
@@ -138,7 +157,9 @@ impl<R> PendingRequests<R> {
         }
     }
 
-    /// Handles the leader's notice of a forwarded batch's position in the log. The entries up to `committed_index` have already been matched with their waiters, so a position among them arrives too late.
+    /// Handles the leader's notice of a forwarded batch's position in the log. The entries up to
+    /// `committed_index` have already been matched with their waiters, so a position among them
+    /// arrives too late.
     pub(crate) fn forward_placed(
         &mut self,
         (from, id): (NodeId, u64),
@@ -161,7 +182,9 @@ impl<R> PendingRequests<R> {
         Some(batch)
     }
 
-    /// Handles the leader's rejection of a forwarded batch. If the leader lacks disk space or memory, or pauses puts, returns the batch, so that the caller can admit its writes again. Otherwise requeues or fails the batch.
+    /// Handles the leader's rejection of a forwarded batch. If the leader lacks disk space or
+    /// memory, or pauses puts, returns the batch, so that the caller can admit its writes again.
+    /// Otherwise requeues or fails the batch.
     pub(crate) fn forward_rejected(
         &mut self,
         from: NodeId,
@@ -189,8 +212,13 @@ impl<R> PendingRequests<R> {
 
 /// The leader's side of forwarding.
 impl<R> PendingRequests<R> {
-    /// Returns whether this server may append a proposal, and records its id if so. A proposal for another term needs no rejection, because its follower learns the outcome from the log.
-    pub(crate) fn accept_proposal(&mut self, proposal: &ForwardedProposal, leadership: &LeadershipView) -> bool {
+    /// Returns whether this server may append a proposal, and records its id if so. A proposal for
+    /// another term needs no rejection, because its follower learns the outcome from the log.
+    pub(crate) fn accept_proposal(
+        &mut self,
+        proposal: &ForwardedProposal,
+        leadership: &LeadershipView,
+    ) -> bool {
         let ForwardedProposal { term, origin, number, .. } = *proposal;
         leadership.is_local()
             && leadership.term.0 == term
@@ -211,14 +239,20 @@ impl<R> PendingRequests<R> {
         if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
             output.report_bad_message(from, &error, now_ms);
         } else if origin.is_some() {
-            // Acknowledge the proposal at once. Otherwise the follower would count the wait in this queue as link latency, and shrink its window.
+            // Acknowledge the proposal at once. Otherwise the follower would count the wait in this
+            // queue as link latency, and shrink its window.
             output.send(from, PeerMessage::Received(ProposalReceipt { number: id, share_bytes }));
         }
     }
 }
 
-/// Notifies followers of the positions of their batches in a new entry. Batches with a batch id need no message, because their followers find the id in the log.
-pub(super) fn notify_positions<R>(waiters: &mut [WriteWaiter<R>], mut batch_position: BatchPosition, cx: &mut ReplicaContext<'_, R>) {
+/// Notifies followers of the positions of their batches in a new entry. Batches with a batch id
+/// need no message, because their followers find the id in the log.
+pub(super) fn notify_positions<R>(
+    waiters: &mut [WriteWaiter<R>],
+    mut batch_position: BatchPosition,
+    cx: &mut ReplicaContext<'_, R>,
+) {
     for waiter in waiters {
         let count = waiter.count();
         if let WriteWaiter::Forwarded { from, id, position_notice: placement, .. } = waiter {

@@ -1,12 +1,14 @@
-//! Distinguishes a lost majority from an ordinary election. Only a lost majority makes the server reject calls and advise a forced recovery. Raft's votes never depend on the result.
+//! Distinguishes a lost majority from an ordinary election. Only a lost majority makes the server
+//! reject calls and advise a forced recovery. Raft's votes never depend on the result.
 //!
-//! A server reports a lost majority once too few voters have been reachable for an election timeout. After
-//! a start its links are not up yet, so it waits for half the timeout of a call, at least 2.5 s. It rejects
-//! calls only after the whole timeout, so that a quick restart of the other voters fails none.
+//! A server reports a lost majority once too few voters have been reachable for an election
+//! timeout. After a start its links are not up yet, so it waits for half the timeout of a call, at
+//! least 2.5 s. It rejects calls only after the whole timeout, so that a quick restart of the other
+//! voters fails none.
 
 use std::collections::BTreeSet;
 
-use crate::types::{Configuration, NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, Configuration, NodeId};
 
 /// The interval at which a lost majority is logged again.
 const REPEAT_MS: u64 = 60_000;
@@ -23,12 +25,14 @@ pub(super) struct MajorityTracker {
 }
 
 impl MajorityTracker {
-    /// Returns whether a majority of the voters has been unreachable for longer than it takes to dial them.
+    /// Returns whether a majority of the voters has been unreachable for longer than it takes to
+    /// dial them.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost
     }
 
-    /// Returns whether the majority has been unreachable for the whole call timeout. Until then, calls wait, so that a quick restart of the other voters fails none.
+    /// Returns whether the majority has been unreachable for the whole call timeout. Until then,
+    /// calls wait, so that a quick restart of the other voters fails none.
     pub(super) fn is_lost_past_call_timeout(&self) -> bool {
         self.is_lost_past_call_timeout
     }
@@ -38,7 +42,8 @@ impl MajorityTracker {
         self.missing_since_ms
     }
 
-    /// Updates the state from the voters that are reachable now. Returns the names of the unreachable voters if a lost majority is to be logged now.
+    /// Updates the state from the voters that are reachable now. Returns the names of the
+    /// unreachable voters if a lost majority is to be logged now.
     pub(super) fn observe(
         &mut self,
         configuration: &Configuration,
@@ -52,15 +57,17 @@ impl MajorityTracker {
                 || voters.iter().filter(|id| is_reachable(**id)).count() > voters.len() / 2
         };
         if suffices(&configuration.voters) && suffices(&configuration.outgoing) {
-            *self =
-                MajorityTracker { was_reached: !configuration.voters.is_empty(), ..MajorityTracker::default() };
+            *self = MajorityTracker {
+                was_reached: !configuration.voters.is_empty(),
+                ..MajorityTracker::default()
+            };
             return None;
         }
 
         let missing_ms = now_ms - *self.missing_since_ms.get_or_insert(now_ms);
-        // Just after a start, the links are not up yet and their round trips are unknown, so wait longer.
-        let timeout_ms =
-            if self.was_reached { timing.election_ms() } else { timing.call_ms() / 2 };
+        // Just after a start, the links are not up yet and their round trips are unknown, so wait
+        // longer.
+        let timeout_ms = if self.was_reached { timing.election_ms() } else { timing.call_ms() / 2 };
         self.is_lost = missing_ms >= timeout_ms;
         self.is_lost_past_call_timeout = missing_ms >= timing.call_ms();
 

@@ -1,6 +1,12 @@
-//! Tracks client requests from their admission to their response: proposes writes, starts ReadIndex rounds, and expires both.
+//! Tracks client requests from their admission to their response: proposes writes, starts ReadIndex
+//! rounds, and expires both.
 //!
-//! A request waits for as long as the cluster is likely to complete it. While this server has a leader and a working disk, that is up to a minute. Once it has lacked either for the call timeout (`types/timing.rs`), it fails all waiting requests, so that their clients can try another member. An election among a live majority does not count towards that timeout, because slow disks can make it take longer. `serving` and `majority` detect the cases in which requests are rejected at once.
+//! A request waits for as long as the cluster is likely to complete it. While this server has a
+//! leader and a working disk, that is up to a minute. Once it has lacked either for the call
+//! timeout (`types/timing.rs`), it fails all waiting requests, so that their clients can try
+//! another member. An election among a live majority does not count towards that timeout, because
+//! slow disks can make it take longer. `serving` and `majority` detect the cases in which requests
+//! are rejected at once.
 
 mod delegate;
 mod forwarding;
@@ -13,26 +19,30 @@ use std::collections::VecDeque;
 
 pub(crate) use writes::{WriteBatch, WriteWaiter};
 
-use super::context::{ReplicaContext, LeaderEpoch, LeadershipView};
-use super::failure::{RequestFailure, NotReadyReason};
-use super::flow::{FlowControl, BatchRoute};
-use super::message::{PeerMessage, BatchPosition};
+use super::context::{LeaderEpoch, LeadershipView, ReplicaContext};
+use super::failure::{NotReadyReason, RequestFailure};
+use super::flow::{BatchRoute, FlowControl};
+use super::message::{BatchPosition, PeerMessage};
 use super::output::ReplicaOutput;
 use crate::raft::{Raft, ReadState};
 use crate::store::{ApplyOutcome, Store};
-use crate::types::{Command, EncodedTxn, Entry, StoreFormat, Index, NodeId, Term, AdaptiveTiming, UserId};
+use crate::types::{
+    AdaptiveTiming, Command, EncodedTxn, Entry, Index, NodeId, StoreFormat, Term, UserId,
+};
 use forwarding::ForwardingState;
 use reads::PendingReads;
 use serving::ServingState;
-use writes::{BatchClass, PositionNotice, ProposedBatch, PendingWrites};
+use writes::{BatchClass, PendingWrites, PositionNotice, ProposedBatch};
 
-/// The extra time for which a request waits while the cluster works but has a backlog. Together with the shortest call timeout, 5 s, this makes a minute.
+/// The extra time for which a request waits while the cluster works but has a backlog. Together
+/// with the shortest call timeout, 5 s, this makes a minute.
 const MAX_BACKLOG_MS: u64 = 55_000;
-/// The longest election on the slowest disks and links. This long after the loss of its leader, a server
-/// stops treating an election as progress, whether it votes or not. Without that limit, elections that
-/// keep failing would hold every call until its deadline.
+/// The longest election on the slowest disks and links. This long after the loss of its leader, a
+/// server stops treating an election as progress, whether it votes or not. Without that limit,
+/// elections that keep failing would hold every call until its deadline.
 const MAX_ELECTION_MS: u64 = 20_000;
-/// For this long after a stale read, a follower has the leader send entries and commit notifications without delay.
+/// For this long after a stale read, a follower has the leader send entries and commit
+/// notifications without delay.
 const STALE_READER_MS: u64 = 10_000;
 
 /// The requests that this server has admitted and not yet responded to.
@@ -42,19 +52,24 @@ pub(crate) struct PendingRequests<R> {
     reads: PendingReads<R>,
     forwarding: ForwardingState,
     serving: ServingState,
-    /// Set while requests wait for an upgrade, because the format of the store is below [`StoreFormat::OLDEST_SERVED`].
+    /// Set while requests wait for an upgrade, because the format of the store is below
+    /// [`StoreFormat::OLDEST_SERVED`].
     awaits_upgrade: bool,
-    /// Set while a maintenance command of this server (a compaction or an upgrade) is queued or in flight.
+    /// Set while a maintenance command of this server (a compaction or an upgrade) is queued or in
+    /// flight.
     has_maintenance_command: bool,
-    /// The term and leader under which this replica last caught up, by applying the index that a ReadIndex round returned.
+    /// The term and leader under which this replica last caught up, by applying the index that a
+    /// ReadIndex round returned.
     caught_up_in: Option<LeaderEpoch>,
     /// The last time when this replica had a leader and a working disk, or saw an election.
     served_at_ms: u64,
     /// The last term with a known leader, and the time when that leader was lost.
     last_leader_loss: (Term, u64),
-    /// Set for a short time after this server has stopped leading, while forwarded writes may still be on their way to it.
+    /// Set for a short time after this server has stopped leading, while forwarded writes may still
+    /// be on their way to it.
     is_handing_over: bool,
-    /// The term and leader for which this follower has allowed lazy commit notifications, if it currently does.
+    /// The term and leader for which this follower has allowed lazy commit notifications, if it
+    /// currently does.
     lazy_commit_in: Option<LeaderEpoch>,
     /// The time until which more stale reads are expected.
     stale_readers_until_ms: u64,
@@ -84,7 +99,8 @@ impl<R> PendingRequests<R> {
         self.writes.is_empty() && self.reads.is_empty()
     }
 
-    /// Returns whether no request is queued or in flight, and no follower may be about to forward one.
+    /// Returns whether no request is queued or in flight, and no follower may be about to forward
+    /// one.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_empty() && !self.is_handing_over
     }
@@ -104,7 +120,8 @@ impl<R> PendingRequests<R> {
         self.writes.copied_bytes()
     }
 
-    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the other queued writes.
+    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the
+    /// other queued writes.
     pub(crate) fn queued_bytes(&self, of_renewals: bool) -> usize {
         self.writes.queued_bytes(of_renewals)
     }
@@ -113,7 +130,8 @@ impl<R> PendingRequests<R> {
         &self.writes.flow
     }
 
-    /// Returns whether this server has lacked a leader or a working disk for longer than the call timeout.
+    /// Returns whether this server has lacked a leader or a working disk for longer than the call
+    /// timeout.
     pub(crate) fn is_unavailable(&self, timing: &AdaptiveTiming, now_ms: u64) -> bool {
         now_ms > self.served_at_ms + timing.call_ms()
     }
@@ -123,7 +141,8 @@ impl<R> PendingRequests<R> {
         self.caught_up_in == Some(leadership.epoch())
     }
 
-    /// Returns whether this replica has caught up with any leader, and is not installing a snapshot.
+    /// Returns whether this replica has caught up with any leader, and is not installing a
+    /// snapshot.
     pub(crate) fn has_caught_up(&self, raft: &Raft) -> bool {
         self.caught_up_in.is_some() && !raft.is_installing()
     }
@@ -141,7 +160,8 @@ impl<R> PendingRequests<R> {
         self.has_maintenance_command
     }
 
-    /// Queues a maintenance command of this server, such as a compaction, ahead of all other writes.
+    /// Queues a maintenance command of this server, such as a compaction, ahead of all other
+    /// writes.
     pub(crate) fn write_maintenance(&mut self, command: &Command, now_ms: u64) {
         self.has_maintenance_command = true;
         self.writes.push_first(command, now_ms);
@@ -176,12 +196,19 @@ impl<R> PendingRequests<R> {
         }
     }
 
-    /// Proposes the queued writes, or forwards them to the leader. The entries up to `committed_index` are committed.
-    pub(crate) fn start_writes(&mut self, committed_index: Index, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
+    /// Proposes the queued writes, or forwards them to the leader. The entries up to
+    /// `committed_index` are committed.
+    pub(crate) fn start_writes(
+        &mut self,
+        committed_index: Index,
+        cx: &mut ReplicaContext<'_, R>,
+        now_ms: u64,
+    ) {
         self.writes.flow.uncommitted.arrived(committed_index.0, now_ms);
         self.propose_renewals(false, cx, now_ms);
 
-        let is_maintenance = |batch: &WriteBatch<R>| matches!(batch.waiters[..], [WriteWaiter::Maintenance]);
+        let is_maintenance =
+            |batch: &WriteBatch<R>| matches!(batch.waiters[..], [WriteWaiter::Maintenance]);
         while cx.raft.accepts_proposals()
             && (!self.awaits_upgrade || self.writes.queue.front().is_some_and(is_maintenance))
             && let Some(batch) = self.writes.next_batch(BatchRoute::Log, now_ms)
@@ -191,7 +218,8 @@ impl<R> PendingRequests<R> {
         self.forward_writes(cx, now_ms);
     }
 
-    /// Proposes the queued lease renewals: all if `takes_all` is set, and otherwise those that are due. Returns whether all renewals are now in the log.
+    /// Proposes the queued lease renewals: all if `takes_all` is set, and otherwise those that are
+    /// due. Returns whether all renewals are now in the log.
     pub(crate) fn propose_renewals(
         &mut self,
         takes_all: bool,
@@ -208,7 +236,8 @@ impl<R> PendingRequests<R> {
         is_accepted && self.writes.queued_bytes(true) == 0
     }
 
-    /// Appends a batch to the leader's log. If Raft rejects the batch, fails its requests and returns false.
+    /// Appends a batch to the leader's log. If Raft rejects the batch, fails its requests and
+    /// returns false.
     fn propose(
         &mut self,
         WriteBatch { builder, mut waiters, since_ms, class, copied_bytes, .. }: WriteBatch<R>,
@@ -224,7 +253,8 @@ impl<R> PendingRequests<R> {
         let term = cx.raft.leadership().0;
         let len_bytes = builder.len_bytes();
         let Ok(index) = cx.raft.propose(builder) else {
-            // Raft's limit for the unwritten log is reached. The window keeps ordinary writes below it, so the cause is renewals, or the entries of an earlier leader.
+            // Raft's limit for the unwritten log is reached. The window keeps ordinary writes below
+            // it, so the cause is renewals, or the entries of an earlier leader.
             self.fail(waiters, RequestFailure::Overloaded, cx.output);
             return false;
         };
@@ -232,7 +262,15 @@ impl<R> PendingRequests<R> {
         let batch_position = BatchPosition { index, term, command_offset: 0 };
         forwarding::notify_positions(&mut waiters, batch_position, cx);
         self.writes.appended(
-            ProposedBatch { batch_position, len_bytes, waiters, since_ms, sent_ms: now_ms, class, copied_bytes },
+            ProposedBatch {
+                batch_position,
+                len_bytes,
+                waiters,
+                since_ms,
+                sent_ms: now_ms,
+                class,
+                copied_bytes,
+            },
             now_ms,
         );
         true
@@ -240,7 +278,8 @@ impl<R> PendingRequests<R> {
 
     /// Handles the next committed entry, and fails the writes that can no longer be committed.
     ///
-    /// Returns the waiters of the entry, each with the position of its first command, and an upper bound on the bytes that their commands copy from existing values.
+    /// Returns the waiters of the entry, each with the position of its first command, and an upper
+    /// bound on the bytes that their commands copy from existing values.
     pub(crate) fn committed(
         &mut self,
         entry: &Entry,
@@ -255,7 +294,8 @@ impl<R> PendingRequests<R> {
         (waiters, uncommitted_bytes - self.writes.copied_bytes())
     }
 
-    /// Passes the result of a waiter's first command to that waiter. For a client of this server, returns its reply handle and the result instead.
+    /// Passes the result of a waiter's first command to that waiter. For a client of this server,
+    /// returns its reply handle and the result instead.
     pub(crate) fn applied(
         &mut self,
         waiter: WriteWaiter<R>,
@@ -264,7 +304,9 @@ impl<R> PendingRequests<R> {
     ) -> Option<(R, ApplyOutcome)> {
         match waiter {
             WriteWaiter::Local(reply) => return Some((reply, applied)),
-            WriteWaiter::Delegated { from, id } => self.send_delegate_result(from, id, applied, output),
+            WriteWaiter::Delegated { from, id } => {
+                self.send_delegate_result(from, id, applied, output)
+            }
             WriteWaiter::Maintenance => self.has_maintenance_command = false,
             WriteWaiter::Forwarded { .. } => {}
         }
@@ -272,13 +314,18 @@ impl<R> PendingRequests<R> {
     }
 
     /// Starts a ReadIndex round, if one is needed.
-    pub(crate) fn start_reads(&mut self, leadership: &LeadershipView, raft: &mut Raft, now_ms: u64) {
+    pub(crate) fn start_reads(
+        &mut self,
+        leadership: &LeadershipView,
+        raft: &mut Raft,
+        now_ms: u64,
+    ) {
         if leadership.leader.is_none() {
             return;
         }
 
-        let is_current =
-            self.is_caught_up_with_leader(leadership) && !self.needs_commit_check(leadership, raft, now_ms);
+        let is_current = self.is_caught_up_with_leader(leadership)
+            && !self.needs_commit_check(leadership, raft, now_ms);
         if let Some(round) = self.reads.begin_round(is_current, now_ms)
             && raft.read_index(round, now_ms).is_err()
         {
@@ -294,7 +341,8 @@ impl<R> PendingRequests<R> {
         }
     }
 
-    /// Returns whether a ReadIndex round is confirmed at an index of at most `applied`, so that its reads can be served.
+    /// Returns whether a ReadIndex round is confirmed at an index of at most `applied`, so that its
+    /// reads can be served.
     pub(crate) fn has_due_reads(&self, applied: Index) -> bool {
         self.reads.has_ready(applied)
     }
@@ -316,9 +364,16 @@ impl<R> PendingRequests<R> {
         self.stale_readers_until_ms = now_ms + STALE_READER_MS;
     }
 
-    /// Notifies the leader whether it may delay entries and commit notifications for this follower, if that has changed.
-    pub(crate) fn report_lazy_commit(&mut self, store: &Store, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
-        // Watchers and stale reads see a write only once the leader has sent it, so a follower that has them allows no delay.
+    /// Notifies the leader whether it may delay entries and commit notifications for this follower,
+    /// if that has changed.
+    pub(crate) fn report_lazy_commit(
+        &mut self,
+        store: &Store,
+        cx: &mut ReplicaContext<'_, R>,
+        now_ms: u64,
+    ) {
+        // Watchers and stale reads see a write only once the leader has sent it, so a follower that
+        // has them allows no delay.
         let is_observed = store.is_watched() || now_ms < self.stale_readers_until_ms;
         let allows_lazy_commit = !is_observed && !self.awaits_upgrade;
 
@@ -362,9 +417,10 @@ impl<R> PendingRequests<R> {
         self.serving.postpone(by_ms);
     }
 
-    /// Returns whether an election has begun since the last leader, and may still succeed.
-    /// A non-voter receives no vote requests, so its term does not rise during an election. It assumes that
-    /// an election is running whenever it has no leader. `MAX_ELECTION_MS` ends the wait of both kinds.
+    /// Returns whether an election has begun since the last leader, and may still succeed. A
+    /// non-voter receives no vote requests, so its term does not rise during an election. It
+    /// assumes that an election is running whenever it has no leader. `MAX_ELECTION_MS` ends the
+    /// wait of both kinds.
     pub(crate) fn awaits_election(
         &self,
         leadership: &LeadershipView,
@@ -377,7 +433,8 @@ impl<R> PendingRequests<R> {
             && now_ms < lost_ms + MAX_ELECTION_MS
     }
 
-    /// Fails the requests that have waited too long. While the cluster has a leader or is electing one, requests may wait much longer; the service ends their calls at the clients' deadlines.
+    /// Fails the requests that have waited too long. While the cluster has a leader or is electing
+    /// one, requests may wait much longer; the service ends their calls at the clients' deadlines.
     pub(crate) fn expire(
         &mut self,
         is_electing: bool,
@@ -404,18 +461,22 @@ impl<R> PendingRequests<R> {
         let is_unavailable = self.is_unavailable(&timing, now_ms);
         let overdue_ms = now_ms.saturating_sub(timing.call_ms());
         if is_unavailable || has_reachable_leader {
-            // `Overloaded` returns a write to the service, which retries it only if its client is still waiting.
-            let failure = if is_unavailable { RequestFailure::NoLeader } else { RequestFailure::Overloaded };
+            // `Overloaded` returns a write to the service, which retries it only if its client is
+            // still waiting.
+            let failure =
+                if is_unavailable { RequestFailure::NoLeader } else { RequestFailure::Overloaded };
             let not_done = self.writes.expire_queued(overdue_ms);
             self.fail(not_done, failure, cx.output);
         }
 
-        // A cluster that is still available may just be working off a backlog, so requests in flight get extra time.
+        // A cluster that is still available may just be working off a backlog, so requests in
+        // flight get extra time.
         let backlog_ms = if is_unavailable { 0 } else { MAX_BACKLOG_MS };
         self.expire_started(overdue_ms.saturating_sub(backlog_ms), cx.output);
     }
 
-    /// Fails the forwarded requests whose response is no longer expected: overdue renewals, and those that a former leader has had enough time to respond to.
+    /// Fails the forwarded requests whose response is no longer expected: overdue renewals, and
+    /// those that a former leader has had enough time to respond to.
     fn expire_forwarded(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
         let timing = cx.raft.timing();
         let leadership = cx.leadership;
@@ -455,15 +516,21 @@ impl<R> PendingRequests<R> {
         }
     }
 
-    /// Rejects all reads, and the writes that were neither proposed nor forwarded, so that their clients try another member.
+    /// Rejects all reads, and the writes that were neither proposed nor forwarded, so that their
+    /// clients try another member.
     pub(crate) fn reject_waiting(&mut self, reason: NotReadyReason, output: &mut ReplicaOutput<R>) {
         for replies in self.take_waiting(reason.failure(), output) {
             output.reject(replies, reason);
         }
     }
 
-    /// Takes the reply handles of the queued client writes and of all reads. Other queued writes get `failure`.
-    fn take_waiting(&mut self, failure: RequestFailure, output: &mut ReplicaOutput<R>) -> [Vec<R>; 2] {
+    /// Takes the reply handles of the queued client writes and of all reads. Other queued writes
+    /// get `failure`.
+    fn take_waiting(
+        &mut self,
+        failure: RequestFailure,
+        output: &mut ReplicaOutput<R>,
+    ) -> [Vec<R>; 2] {
         let writes =
             self.writes.take_queued().into_iter().flat_map(|batch| batch.waiters).collect();
         [self.fail_non_clients(writes, failure, output), self.reads.expire(u64::MAX)]
@@ -480,7 +547,8 @@ impl<R> PendingRequests<R> {
         output.fail(replies, failure);
     }
 
-    /// Fails the waiters that are not clients of this server, and returns the reply handles of those that are.
+    /// Fails the waiters that are not clients of this server, and returns the reply handles of
+    /// those that are.
     fn fail_non_clients(
         &mut self,
         waiters: Vec<WriteWaiter<R>>,
@@ -494,9 +562,13 @@ impl<R> PendingRequests<R> {
                 // The follower needs no message, because it finds the outcome in its own log.
                 WriteWaiter::Forwarded { position_notice: PositionNotice::Known, .. } => {}
                 WriteWaiter::Forwarded { from, id, .. } | WriteWaiter::Delegated { from, id } => {
-                    // This failure is never sent to peers. `NoLeader` makes the follower resend the batch.
-                    let failure =
-                        if failure == RequestFailure::ProposalDropped { RequestFailure::NoLeader } else { failure };
+                    // This failure is never sent to peers. `NoLeader` makes the follower resend the
+                    // batch.
+                    let failure = if failure == RequestFailure::ProposalDropped {
+                        RequestFailure::NoLeader
+                    } else {
+                        failure
+                    };
                     output.send(from, PeerMessage::ForwardReply { id, failure });
                 }
                 WriteWaiter::Maintenance => self.has_maintenance_command = false,

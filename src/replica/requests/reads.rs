@@ -6,8 +6,9 @@
 //!               +--- lost ---+      reads have no effect, so a lost round is run again
 //! ```
 //!
-//! One round serves all reads that arrived before it began. Later reads wait for the next round, which begins
-//! when that one ends or is about a millisecond old. Raft reports each round as confirmed or lost, in any order.
+//! One round serves all reads that arrived before it began. Later reads wait for the next round,
+//! which begins when that one ends or is about a millisecond old. Raft reports each round as
+//! confirmed or lost, in any order.
 //!
 //! A round also proves that this server has caught up with the leader. A restarted server replays
 //! its log, and only the leader knows how far it must replay. So a round runs without reads after
@@ -20,7 +21,8 @@ use crate::types::Index;
 
 /// The number of pending reads at which new ones are rejected as overload.
 const MAX_UNANSWERED: usize = 256 << 10;
-/// With this many rounds in flight, new reads wait briefly, so that more of them share the next round.
+/// With this many rounds in flight, new reads wait briefly, so that more of them share the next
+/// round.
 const ENOUGH_ROUNDS: usize = 1;
 
 /// A linearizable read that waits for its response.
@@ -70,19 +72,22 @@ impl<R> PendingReads<R> {
         self.waiting.push(PendingRead { reply, since_ms });
     }
 
-    /// Begins a ReadIndex round for all waiting reads, unless it is too early for another round. Returns the number of the round.
+    /// Begins a ReadIndex round for all waiting reads, unless it is too early for another round.
+    /// Returns the number of the round.
     ///
-    /// `is_current` says whether this server has caught up with the leader. If it has not, and no earlier round is pending, a round begins even without reads, to find out how far it must apply.
+    /// `is_current` says whether this server has caught up with the leader. If it has not, and no
+    /// earlier round is pending, a round begins even without reads, to find out how far it must
+    /// apply.
     pub(super) fn begin_round(&mut self, is_current: bool, now_ms: u64) -> Option<u64> {
         let needs_proof = !is_current && self.rounds.is_empty() && self.confirmed.is_empty();
         let is_needed = needs_proof || !self.waiting.is_empty();
         if !is_needed || !self.spacing.try_send(self.rounds.len(), ENOUGH_ROUNDS, now_ms) {
             return None;
         }
-debug_assert!(
-    self.rounds.back().is_none_or(|(number, _)| *number <= self.last_round),
-    "each round gets a new number"
-);
+        debug_assert!(
+            self.rounds.back().is_none_or(|(number, _)| *number <= self.last_round),
+            "each round gets a new number"
+        );
 
         self.last_round += 1;
         self.rounds.push_back((self.last_round, std::mem::take(&mut self.waiting)));
@@ -109,7 +114,9 @@ debug_assert!(
         }
     }
 
-    /// Moves the confirmed reads back to the waiting ones after a change of the leader. They need a round of the new leader, because a served round also counts as proof that this server has caught up with the current leader.
+    /// Moves the confirmed reads back to the waiting ones after a change of the leader. They need a
+    /// round of the new leader, because a served round also counts as proof that this server has
+    /// caught up with the current leader.
     pub(super) fn leader_changed(&mut self) {
         let mut reads: Vec<_> =
             std::mem::take(&mut self.confirmed).into_values().flatten().collect();

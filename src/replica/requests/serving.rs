@@ -1,23 +1,27 @@
-//! Detects two outages that Raft's heartbeats hide: committed entries do not reach this follower, or its forwarded writes do not reach the leader.
+//! Detects two outages that Raft's heartbeats hide: committed entries do not reach this follower,
+//! or its forwarded writes do not reach the leader.
 //!
-//! Heartbeats do not show that a follower is behind, because their commit index never exceeds the follower's log. So a follower whose log is idle asks the leader for a read index from time to time.
+//! Heartbeats do not show that a follower is behind, because their commit index never exceeds the
+//! follower's log. So a follower whose log is idle asks the leader for a read index from time to
+//! time.
 //!
-//! In both outages, the follower rejects calls, so that clients try another member. The times below grow with the call timeout:
+//! In both outages, the follower rejects calls, so that clients try another member. The times below
+//! grow with the call timeout:
 //!
-//! - *Stalled*: a follower lacks committed entries, and has stored none for 5 s. If its disk is known to
-//!   be stalled, one election timeout is enough.
-//! - *Undelivered*: its link to the leader broke with writes overdue, although heartbeats still came. That
-//!   counts for 10 s. The follower also asks for another leader, but at most once a minute: the fault may
-//!   be at its own end, and each transfer pauses the writes of all members.
+//! - *Stalled*: a follower lacks committed entries, and has stored none for 5 s. If its disk is
+//!   known to be stalled, one election timeout is enough.
+//! - *Undelivered*: its link to the leader broke with writes overdue, although heartbeats still
+//!   came. That counts for 10 s. The follower also asks for another leader, but at most once a
+//!   minute: the fault may be at its own end, and each transfer pauses the writes of all members.
 
 use super::PendingRequests;
 use super::majority::MajorityTracker;
 use crate::raft::Raft;
 use crate::replica::action::ReplicaEvent;
-use crate::replica::context::{ReplicaContext, LeadershipView};
+use crate::replica::context::{LeadershipView, ReplicaContext};
 use crate::replica::failure::NotReadyReason;
 use crate::replica::output::ReplicaOutput;
-use crate::types::{Index, NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, Index, NodeId};
 
 /// The time for which forwarded writes count as undeliverable, in multiples of the call timeout.
 const UNDELIVERED_TIMEOUTS: u64 = 2;
@@ -38,7 +42,8 @@ pub(super) struct ServingState {
     is_stalled: bool,
     /// The time until which forwarded writes count as undeliverable.
     undelivered_until_ms: Option<u64>,
-    /// On an initial member, the time until which calls wait for the new cluster's first entry. They are not rejected, because no other server could serve them sooner.
+    /// On an initial member, the time until which calls wait for the new cluster's first entry.
+    /// They are not rejected, because no other server could serve them sooner.
     bootstrap_until_ms: Option<u64>,
     /// The earliest time at which this server may ask for another leader again.
     request_transfer_at_ms: u64,
@@ -82,7 +87,8 @@ impl<R> PendingRequests<R> {
         self.serving.undelivered_until_ms.is_some()
     }
 
-    /// Returns whether a majority of the voters has been unreachable for longer than it takes to dial them.
+    /// Returns whether a majority of the voters has been unreachable for longer than it takes to
+    /// dial them.
     pub(crate) fn lacks_majority(&self) -> bool {
         self.serving.majority.is_lost()
     }
@@ -97,7 +103,8 @@ impl<R> PendingRequests<R> {
         self.serving.majority.is_lost_past_call_timeout()
     }
 
-    /// Returns whether calls wait for the first entry of a cluster that this server has bootstrapped.
+    /// Returns whether calls wait for the first entry of a cluster that this server has
+    /// bootstrapped.
     pub(crate) fn awaits_first_entry(&self) -> bool {
         self.serving.bootstrap_until_ms.is_some()
     }
@@ -108,13 +115,20 @@ impl<R> PendingRequests<R> {
     }
 
     /// Returns whether this follower should ask the leader how far the log is committed.
-    pub(super) fn needs_commit_check(&self, leadership: &LeadershipView, raft: &Raft, now_ms: u64) -> bool {
+    pub(super) fn needs_commit_check(
+        &self,
+        leadership: &LeadershipView,
+        raft: &Raft,
+        now_ms: u64,
+    ) -> bool {
         !leadership.is_local() && now_ms >= self.serving.informed_ms + raft.timing().call_ms() / 2
     }
 
     /// Handles the end of the link to `peer`, and returns whether writes now count as undelivered.
     ///
-    /// A link that is merely slow does not break. So if the link to a live leader breaks while writes are overdue, the path is dropping them. That state lasts for a fixed time, because only another large write could show that the path works again.
+    /// A link that is merely slow does not break. So if the link to a live leader breaks while
+    /// writes are overdue, the path is dropping them. That state lasts for a fixed time, because
+    /// only another large write could show that the path works again.
     pub(crate) fn link_ended(
         &mut self,
         peer: NodeId,
@@ -128,7 +142,8 @@ impl<R> PendingRequests<R> {
             && self.writes.take_undelivered_ms().is_some_and(is_overdue)
             && raft.has_recent_leader_contact();
         if has_dropped {
-            self.serving.undelivered_until_ms = Some(now_ms + UNDELIVERED_TIMEOUTS * timing.call_ms());
+            self.serving.undelivered_until_ms =
+                Some(now_ms + UNDELIVERED_TIMEOUTS * timing.call_ms());
         }
         has_dropped
     }
@@ -143,7 +158,8 @@ impl<R> PendingRequests<R> {
         self.serving.request_transfer_at_ms = now_ms + TRANSFER_REQUEST_TIMEOUTS * timing.call_ms();
     }
 
-    /// Updates the time-dependent outage conditions: a lost majority, a stalled log, and undelivered writes. `is_dead` returns whether gossip considers a member dead.
+    /// Updates the time-dependent outage conditions: a lost majority, a stalled log, and
+    /// undelivered writes. `is_dead` returns whether gossip considers a member dead.
     pub(crate) fn update_outage_state(
         &mut self,
         is_dead: impl Fn(NodeId) -> bool,
@@ -159,16 +175,21 @@ impl<R> PendingRequests<R> {
         let has_leader = leadership.leader.is_some();
         if let Some(missing) =
             serving.majority.observe(configuration, is_reachable, has_leader, raft.timing(), now_ms)
-            // Do not log the advice to force a recovery while members with an outdated release run. Following it would create a second cluster beside theirs.
+            // Do not log the advice to force a recovery while members with an outdated release run.
+            // Following it would create a second cluster beside theirs.
             && !cx.peers.outdated().any(|id| configuration.contains(id))
         {
             cx.output.event(ReplicaEvent::NoMajority(missing));
         }
 
-        // The store may apply entries ahead of a stalled disk. That counts as progress, because the server can still serve.
+        // The store may apply entries ahead of a stalled disk. That counts as progress, because the
+        // server can still serve.
         let available = raft.available_index();
         let has_advanced = std::mem::replace(&mut serving.available, available) < available;
-        if has_advanced || !has_leader && !serving.is_stalled || !raft.is_missing_committed(serving.committed) {
+        if has_advanced
+            || !has_leader && !serving.is_stalled
+            || !raft.is_missing_committed(serving.committed)
+        {
             serving.progress_ms = now_ms;
         }
         let timing = raft.timing();
@@ -181,9 +202,15 @@ impl<R> PendingRequests<R> {
     }
 
     /// Logs a change of the reason why this server rejects calls.
-    pub(crate) fn report_outage(&mut self, reason: Option<NotReadyReason>, output: &mut ReplicaOutput<R>) {
-        // Every new server starts as not admitted or restored, so those are not outages. A lost majority has its own event.
-        let unlogged = [NotReadyReason::NotAdmitted, NotReadyReason::Restored, NotReadyReason::NoMajority];
+    pub(crate) fn report_outage(
+        &mut self,
+        reason: Option<NotReadyReason>,
+        output: &mut ReplicaOutput<R>,
+    ) {
+        // Every new server starts as not admitted or restored, so those are not outages. A lost
+        // majority has its own event.
+        let unlogged =
+            [NotReadyReason::NotAdmitted, NotReadyReason::Restored, NotReadyReason::NoMajority];
         let reason = reason.filter(|cause| !unlogged.contains(cause));
         if std::mem::replace(&mut self.serving.logged, reason) != reason {
             output.event(ReplicaEvent::RejectsCalls(reason));

@@ -5,15 +5,21 @@
 //!                               └─ follower: forward ──> forwarded ─> committed | lost
 //! ```
 //!
-//! Writes that arrive while earlier batches are in flight form the next batch, for about a millisecond at most ([`FlowControl`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown outcome is never sent again: its writes fail as [`RequestFailure::OutcomeUnknown`](crate::replica::RequestFailure::OutcomeUnknown). A change of the leader alone leaves no outcome unknown, because the committed entries show whether a batch was committed (`forwarding`).
+//! Writes that arrive while earlier batches are in flight form the next batch, for about a
+//! millisecond at most ([`FlowControl`]). So batches are small when the store is idle and large
+//! when it is busy. A batch with an unknown outcome is never sent again: its writes fail as
+//! [`RequestFailure::OutcomeUnknown`](crate::replica::RequestFailure::OutcomeUnknown). A change of
+//! the leader alone leaves no outcome unknown, because the committed entries show whether a batch
+//! was committed (`forwarding`).
 //!
-//! Renewals of leases have a queue of their own, which goes first. [`FlowControl`] decides when a batch leaves.
+//! Renewals of leases have a queue of their own, which goes first. [`FlowControl`] decides when a
+//! batch leaves.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::replica::flow::{FlowControl, BatchRoute};
+use crate::replica::flow::{BatchRoute, FlowControl};
 use crate::replica::message::BatchPosition;
 use crate::store::max_copied_bytes;
 use crate::types::{
@@ -23,9 +29,11 @@ use crate::types::{
 
 /// The largest batch. A command that is larger has a batch of its own.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// A batch closes at this number of commands. The last group or forwarded batch in it may exceed that.
+/// A batch closes at this number of commands. The last group or forwarded batch in it may exceed
+/// that.
 const MAX_BATCH_COMMANDS: u32 = 16 << 10;
-/// A batch closes at this age. Its commands time out together, so they must have arrived at about the same time.
+/// A batch closes at this age. Its commands time out together, so they must have arrived at about
+/// the same time.
 const MAX_BATCH_AGE_MS: u64 = 100;
 
 /// The requester of consecutive commands in a batch.
@@ -60,9 +68,11 @@ pub(crate) enum WriteWaiter<R> {
 pub(crate) enum PositionNotice {
     /// The leader must send the position in a message, and has not done so yet.
     Unsent,
-    /// The commands begin with their batch id, which the follower will find in the log. They are not appended yet.
+    /// The commands begin with their batch id, which the follower will find in the log. They are
+    /// not appended yet.
     ByBatchId,
-    /// The commands are appended. The follower has their position or will find it, and responds to its clients itself.
+    /// The commands are appended. The follower has their position or will find it, and responds to
+    /// its clients itself.
     Known,
 }
 
@@ -80,7 +90,8 @@ impl<R> WriteWaiter<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchClass {
     Writes,
-    /// A part that was split off the front of a batch of writes. It counts against no limit, because only the last part of a split batch does.
+    /// A part that was split off the front of a batch of writes. It counts against no limit,
+    /// because only the last part of a split batch does.
     Part,
     Renewals,
 }
@@ -89,16 +100,19 @@ pub(super) enum BatchClass {
 #[derive(Debug)]
 pub(crate) struct WriteBatch<R> {
     pub(super) builder: EntryBuilder,
-    /// The requesters, in the order of their commands. Their command counts add up to the builder's.
+    /// The requesters, in the order of their commands. Their command counts add up to the
+    /// builder's.
     pub(super) waiters: Vec<WriteWaiter<R>>,
     /// The time when the first command arrived.
     pub(super) since_ms: u64,
     /// The time when the batch was last forwarded.
     sent_ms: u64,
     pub(super) class: BatchClass,
-    /// An [upper bound](max_copied_bytes) on the bytes that the commands copy from existing values. If a batch is split, its last part keeps the whole amount.
+    /// An [upper bound](max_copied_bytes) on the bytes that the commands copy from existing values.
+    /// If a batch is split, its last part keeps the whole amount.
     pub(super) copied_bytes: usize,
-    /// The term of its [`ForwardedProposal`](crate::replica::message::ForwardedProposal), if it was forwarded as one.
+    /// The term of its [`ForwardedProposal`](crate::replica::message::ForwardedProposal), if it was
+    /// forwarded as one.
     pub(super) term: Option<Term>,
 }
 
@@ -109,7 +123,15 @@ impl<R> WriteBatch<R> {
         let copied_bytes = command.txn().map_or(0, max_copied_bytes);
         let waiters = vec![waiter];
         let class = BatchClass::Writes;
-        WriteBatch { builder, waiters, since_ms, sent_ms: since_ms, class, copied_bytes, term: None }
+        WriteBatch {
+            builder,
+            waiters,
+            since_ms,
+            sent_ms: since_ms,
+            class,
+            copied_bytes,
+            term: None,
+        }
     }
 
     /// Returns a copy of its encoded commands.
@@ -146,7 +168,8 @@ impl<R> WriteBatch<R> {
         }
     }
 
-    /// Splits off the commands of as many leading waiters as fit into `max_bytes`, but at least one waiter. Returns `None` if that would be the whole batch.
+    /// Splits off the commands of as many leading waiters as fit into `max_bytes`, but at least one
+    /// waiter. Returns `None` if that would be the whole batch.
     fn split_front(&mut self, max_bytes: usize) -> Option<WriteBatch<R>> {
         let body = Some(self.builder.body()).filter(|body| body.len() > max_bytes)?;
 
@@ -180,7 +203,8 @@ impl<R> WriteBatch<R> {
     }
 }
 
-/// A batch whose position in the log is known. Either this server has proposed it, or the leader has.
+/// A batch whose position in the log is known. Either this server has proposed it, or the leader
+/// has.
 #[derive(Debug)]
 pub(super) struct ProposedBatch<R> {
     pub(super) batch_position: BatchPosition,
@@ -195,20 +219,23 @@ pub(super) struct ProposedBatch<R> {
 /// All writes that this server has accepted and not yet responded to.
 #[derive(Debug)]
 pub(super) struct PendingWrites<R> {
-    /// The batches that are neither proposed nor forwarded yet. New writes join the last one, unless it is closed.
+    /// The batches that are neither proposed nor forwarded yet. New writes join the last one,
+    /// unless it is closed.
     pub(super) queue: VecDeque<WriteBatch<R>>,
     /// Like `queue`, for the commands that renew leases.
     renewals: VecDeque<WriteBatch<R>>,
     /// The uncommitted batches whose position in the log is known, in ascending order of position.
     proposed: Vec<ProposedBatch<R>>,
-    /// The forwarded batches whose position in the log is not known yet, by receiving leader and batch number.
+    /// The forwarded batches whose position in the log is not known yet, by receiving leader and
+    /// batch number.
     pub(super) forwarded: BTreeMap<(NodeId, u64), WriteBatch<R>>,
     /// The id of the next forwarded batch.
     next_id: BatchId,
     pub(super) flow: FlowControl,
     /// The size of the last batch that left the queue.
     last_bytes: usize,
-    /// The send time of a forwarded batch that was abandoned before the leader received it. It is cleared when the leader receives any batch.
+    /// The send time of a forwarded batch that was abandoned before the leader received it. It is
+    /// cleared when the leader receives any batch.
     given_up_ms: Option<u64>,
 }
 
@@ -228,7 +255,8 @@ impl<R> PendingWrites<R> {
         }
     }
 
-    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the other queued writes.
+    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the
+    /// other queued writes.
     pub(super) fn queued_bytes(&self, of_renewals: bool) -> usize {
         queued_bytes(if of_renewals { &self.renewals } else { &self.queue })
     }
@@ -273,7 +301,8 @@ impl<R> PendingWrites<R> {
         batch.waiters.push(waiter);
     }
 
-    /// Adds already encoded commands, one for each reply handle. They are executed on behalf of `user`.
+    /// Adds already encoded commands, one for each reply handle. They are executed on behalf of
+    /// `user`.
     pub(super) fn push_group(
         &mut self,
         replies: Vec<R>,
@@ -290,7 +319,8 @@ impl<R> PendingWrites<R> {
         batch.waiters.extend(replies.into_iter().map(WriteWaiter::Local));
     }
 
-    /// Adds a batch that a follower has forwarded. If it has an `origin`, a command with its batch id precedes it.
+    /// Adds a batch that a follower has forwarded. If it has an `origin`, a command with its batch
+    /// id precedes it.
     pub(super) fn push_forwarded(
         &mut self,
         from: NodeId,
@@ -299,7 +329,8 @@ impl<R> PendingWrites<R> {
         commands: &Bytes,
         now_ms: u64,
     ) -> Result<(), CommandError> {
-        // Validate first. Otherwise a malformed batch would open a new batch here, which would stay empty.
+        // Validate first. Otherwise a malformed batch would open a new batch here, which would stay
+        // empty.
         let mut copied_bytes = 0;
         let mut count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
         if count == 0 && origin.is_none() {
@@ -338,7 +369,8 @@ impl<R> PendingWrites<R> {
         self.renewals.drain(..).chain(self.queue.drain(..)).collect()
     }
 
-    /// Takes the next batch of renewals, unless it must wait. With `takes_all`, the open batch does not wait for more renewals to join it.
+    /// Takes the next batch of renewals, unless it must wait. With `takes_all`, the open batch does
+    /// not wait for more renewals to join it.
     pub(super) fn next_renewals(
         &mut self,
         route: BatchRoute,
@@ -358,7 +390,8 @@ impl<R> PendingWrites<R> {
         let is_closed = self.queue.len().checked_sub(1)? > 0;
         let in_flight = self.in_flight(BatchClass::Writes);
 
-        // Failed batches are never acknowledged. So clear a window once nothing is in flight, or they would occupy it forever.
+        // Failed batches are never acknowledged. So clear a window once nothing is in flight, or
+        // they would occupy it forever.
         if self.proposed.is_empty() {
             self.flow.uncommitted.clear();
         }
@@ -372,7 +405,8 @@ impl<R> PendingWrites<R> {
 
     /// Takes the first batch of the queue, or its first part if it exceeds `max_bytes`.
     fn take_first(&mut self, max_bytes: usize) -> Option<WriteBatch<R>> {
-        let batch = self.queue.front_mut()?.split_front(max_bytes).or_else(|| self.queue.pop_front())?;
+        let batch =
+            self.queue.front_mut()?.split_front(max_bytes).or_else(|| self.queue.pop_front())?;
         self.last_bytes = batch.builder.len_bytes();
         Some(batch)
     }
@@ -411,7 +445,8 @@ impl<R> PendingWrites<R> {
         self.flow.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
     }
 
-    /// Like [`unreceived_since_ms`](PendingWrites::unreceived_since_ms), but also counts abandoned batches, and then forgets those.
+    /// Like [`unreceived_since_ms`](PendingWrites::unreceived_since_ms), but also counts abandoned
+    /// batches, and then forgets those.
     pub(super) fn take_undelivered_ms(&mut self) -> Option<u64> {
         self.given_up_ms.take().or(self.unreceived_since_ms())
     }
@@ -423,7 +458,9 @@ impl<R> PendingWrites<R> {
 
     /// Records a batch whose position in the log is known.
     pub(super) fn insert_proposed(&mut self, insert_proposed: ProposedBatch<R>) {
-        let position = self.proposed.partition_point(|other| other.batch_position <= insert_proposed.batch_position);
+        let position = self
+            .proposed
+            .partition_point(|other| other.batch_position <= insert_proposed.batch_position);
         self.proposed.insert(position, insert_proposed);
     }
 
@@ -432,15 +469,22 @@ impl<R> PendingWrites<R> {
         self.forwarded.remove(&(from, id))
     }
 
-    /// Records a batch that is being forwarded to the leader. Returns its id and its encoded commands.
-    pub(super) fn forward(&mut self, to: NodeId, batch: WriteBatch<R>, now_ms: u64) -> (BatchId, Bytes) {
+    /// Records a batch that is being forwarded to the leader. Returns its id and its encoded
+    /// commands.
+    pub(super) fn forward(
+        &mut self,
+        to: NodeId,
+        batch: WriteBatch<R>,
+        now_ms: u64,
+    ) -> (BatchId, Bytes) {
         let len_bytes = batch.builder.len_bytes();
         let is_divisible = batch.waiters.len() > 1;
         self.flow.unreceived.sent(self.next_id.number, len_bytes, is_divisible, now_ms);
         self.record_forwarded(to, WriteBatch { sent_ms: now_ms, ..batch })
     }
 
-    /// Records a command that is being delegated to the leader. Returns its number and its encoding.
+    /// Records a command that is being delegated to the leader. Returns its number and its
+    /// encoding.
     pub(super) fn delegate(
         &mut self,
         to: NodeId,
@@ -448,7 +492,8 @@ impl<R> PendingWrites<R> {
         command: &Command,
         now_ms: u64,
     ) -> (u64, Bytes) {
-        let (id, command) = self.record_forwarded(to, WriteBatch::of(WriteWaiter::Local(reply), command, now_ms));
+        let (id, command) =
+            self.record_forwarded(to, WriteBatch::of(WriteWaiter::Local(reply), command, now_ms));
         (id.number, command)
     }
 
@@ -465,9 +510,11 @@ impl<R> PendingWrites<R> {
         (id, commands)
     }
 
-    /// Looks for the ids of this process's forwarded batches in a committed entry, and records their positions.
+    /// Looks for the ids of this process's forwarded batches in a committed entry, and records
+    /// their positions.
     ///
-    /// Returns the waiters of the batches that can now never be committed: those of an earlier term, and those that a later batch has overtaken.
+    /// Returns the waiters of the batches that can now never be committed: those of an earlier
+    /// term, and those that a later batch has overtaken.
     pub(super) fn match_proposals(&mut self, entry: &Entry) -> Vec<WriteWaiter<R>> {
         let index = entry.index();
         let term = entry.term();
@@ -484,7 +531,11 @@ impl<R> PendingWrites<R> {
             };
             let named = self.forwarded.extract_if(.., has_this_id).next();
             if let Some((_, batch)) = named {
-                self.insert_proposed(batch.into_proposed(BatchPosition { index, command_offset: position, term }));
+                self.insert_proposed(batch.into_proposed(BatchPosition {
+                    index,
+                    command_offset: position,
+                    term,
+                }));
             }
         }
 
@@ -494,15 +545,18 @@ impl<R> PendingWrites<R> {
         self.forwarded.extract_if(.., is_lost).flat_map(|(_, batch)| batch.waiters).collect()
     }
 
-    /// Takes the waiters of the proposed batches that can never be committed, now that the entry at `index` is committed with `term`.
+    /// Takes the waiters of the proposed batches that can never be committed, now that the entry at
+    /// `index` is committed with `term`.
     pub(super) fn take_dropped(&mut self, index: Index, term: Term) -> Vec<WriteWaiter<R>> {
         let is_dropped = |ProposedBatch { batch_position, .. }: &mut ProposedBatch<R>| {
-            batch_position.term < term || batch_position.index == index && batch_position.term != term
+            batch_position.term < term
+                || batch_position.index == index && batch_position.term != term
         };
         self.proposed.extract_if(.., is_dropped).flat_map(|proposed| proposed.waiters).collect()
     }
 
-    /// Takes the waiters of the committed entry at `index`, each with the position of its first command in the entry.
+    /// Takes the waiters of the committed entry at `index`, each with the position of its first
+    /// command in the entry.
     pub(super) fn take_committed(
         &mut self,
         index: Index,
@@ -531,7 +585,8 @@ impl<R> PendingWrites<R> {
         proposed.chain(forwarded.flat_map(|batch| batch.waiters)).collect()
     }
 
-    /// Takes the waiters of the forwarded batches that need a response from their receiver, if `is_lost` returns true for them. Batches with an id in the log need no response, and stay.
+    /// Takes the waiters of the forwarded batches that need a response from their receiver, if
+    /// `is_lost` returns true for them. Batches with an id in the log need no response, and stay.
     pub(super) fn give_up_forwarded(
         &mut self,
         is_lost: impl Fn(NodeId, &WriteBatch<R>) -> bool,
@@ -543,7 +598,8 @@ impl<R> PendingWrites<R> {
         lost.flat_map(|(_, batch)| batch.waiters).collect()
     }
 
-    /// Takes the waiters of the batches that have been queued since before `cutoff_ms`, and were neither proposed nor forwarded.
+    /// Takes the waiters of the batches that have been queued since before `cutoff_ms`, and were
+    /// neither proposed nor forwarded.
     pub(super) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<WriteWaiter<R>> {
         let mut not_done = Vec::new();
         for queue in [&mut self.renewals, &mut self.queue] {
@@ -573,9 +629,17 @@ impl<R> PendingWrites<R> {
             && self.forwarded.is_empty()
     }
 
-    /// Returns the last batch of a queue, or a new one if that is closed or has no space for `len_bytes` more.
-    fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut WriteBatch<R> {
-        // Preallocate a quarter more than the last batch had. Under load, batches have similar sizes, and growing the buffer copies its commands again. Without the margin, every other batch would have to grow.
+    /// Returns the last batch of a queue, or a new one if that is closed or has no space for
+    /// `len_bytes` more.
+    fn open_batch(
+        &mut self,
+        is_renewal: bool,
+        len_bytes: usize,
+        now_ms: u64,
+    ) -> &mut WriteBatch<R> {
+        // Preallocate a quarter more than the last batch had. Under load, batches have similar
+        // sizes, and growing the buffer copies its commands again. Without the margin, every other
+        // batch would have to grow.
         let is_busy = !is_renewal && self.proposed.len() + self.forwarded.len() > 0;
         let expected_bytes =
             if is_busy { (self.last_bytes / 4 * 5).min(MAX_BATCH_BYTES) } else { 0 };
@@ -631,8 +695,14 @@ mod tests {
         waiters.iter().map(ticket).collect()
     }
 
-    fn propose(writes: &mut PendingWrites<u64>, index: u64, position: u32, waiters: Vec<WriteWaiter<u64>>) {
-        let batch_position = BatchPosition { index: Index(index), command_offset: position, term: Term(1) };
+    fn propose(
+        writes: &mut PendingWrites<u64>,
+        index: u64,
+        position: u32,
+        waiters: Vec<WriteWaiter<u64>>,
+    ) {
+        let batch_position =
+            BatchPosition { index: Index(index), command_offset: position, term: Term(1) };
         writes.insert_proposed(ProposedBatch {
             batch_position,
             waiters,
@@ -654,7 +724,8 @@ mod tests {
         Command::Lease(LeaseCommand::Renew(vec![7])).with_user(UserId(3))
     }
 
-    /// Commits the entry at `index`, and returns the command position and the ticket of each of its waiters.
+    /// Commits the entry at `index`, and returns the command position and the ticket of each of its
+    /// waiters.
     fn committed(writes: &mut PendingWrites<u64>, index: u64) -> Vec<(u32, u64)> {
         let committed = writes.take_committed(Index(index), Term(1));
         committed.map(|(at, waiter)| (at, tickets(&[waiter])[0])).collect()
@@ -691,7 +762,8 @@ mod tests {
             let batch = WriteBatch::of(WriteWaiter::Local(ticket), &set("a", 1), 0);
             let (id, commands) =
                 follower.forward(NodeId(1), WriteBatch { term: Some(Term(1)), ..batch }, 0);
-            // Only the second proposal reaches the log. For each one, the log also has a batch with the same number from an earlier process, which must not match.
+            // Only the second proposal reaches the log. For each one, the log also has a batch with
+            // the same number from an earlier process, which must not match.
             for origin in [Some(8), (ticket == 2).then_some(id.origin)].into_iter().flatten() {
                 let pushed =
                     leader.push_forwarded(NodeId(2), id.number, Some(origin), &commands, 0);
@@ -813,7 +885,8 @@ mod tests {
         let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for _ in 0..2 {
             writes.push(WriteWaiter::Local(0), &renewal(), 0);
-            let batch = writes.next_renewals(BatchRoute::Link, false, 0).expect("few are in flight");
+            let batch =
+                writes.next_renewals(BatchRoute::Link, false, 0).expect("few are in flight");
             writes.forward(NodeId(1), batch, 0);
         }
         for (takes_all, now_ms) in [(true, 0), (false, MAX_BATCH_AGE_MS)] {

@@ -1,6 +1,9 @@
-//! Accepts the client connections of all listeners, and hands each to the executor with the fewest connections.
+//! Accepts the client connections of all listeners, and hands each to the executor with the fewest
+//! connections.
 //!
-//! With one listener per executor, the kernel's hash would choose the executor. A few busy connections, such as those of Kubernetes' API servers, would then often share an executor while other executors are idle.
+//! With one listener per executor, the kernel's hash would choose the executor. A few busy
+//! connections, such as those of Kubernetes' API servers, would then often share an executor while
+//! other executors are idle.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,23 +15,28 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use super::port::ListenerServices;
 use crate::rpc::failure_log::FailureLogLimiter;
 use crate::rpc::host_addresses::HostAddresses;
-use crate::runtime::{self, StreamAddress, DetachedSocket, StreamListener, AsyncTimer};
+use crate::runtime::{self, AsyncTimer, DetachedSocket, StreamAddress, StreamListener};
 
-/// The delay before the next `accept` after a failure, which usually means that no file descriptor is left.
+/// The delay before the next `accept` after a failure, which usually means that no file descriptor
+/// is left.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// The minimum interval between log lines about failures that any client can cause, so that a client cannot flood the log.
+/// The minimum interval between log lines about failures that any client can cause, so that a
+/// client cannot flood the log.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of accepted connections queued for one executor. Additional ones wait in the listener's backlog.
+/// The maximum number of accepted connections queued for one executor. Additional ones wait in the
+/// listener's backlog.
 const MAX_QUEUED: usize = 64;
 
 /// Distributes new connections among the executors.
 pub struct ClientAcceptor {
-    /// For each executor, the channel for its new connections, and an `Arc` that counts its open connections: each of them holds one clone.
+    /// For each executor, the channel for its new connections, and an `Arc` that counts its open
+    /// connections: each of them holds one clone.
     executors: Vec<(Sender<AcceptedConnection>, Arc<()>)>,
     max_connections: usize,
     /// The index of the executor that is chosen next if several have equally few connections.
     next_executor: Cell<usize>,
-    /// The open connections that this process inherited when it re-executed itself. They are distributed like new ones.
+    /// The open connections that this process inherited when it re-executed itself. They are
+    /// distributed like new ones.
     inherited: Vec<DetachedSocket>,
 }
 
@@ -39,7 +47,8 @@ pub struct IncomingConnections(pub(super) Receiver<AcceptedConnection>);
 pub(super) struct AcceptedConnection {
     pub(super) socket: DetachedSocket,
     pub(super) services: ListenerServices,
-    /// A clone of the executor's connection counter. The connection is counted until this is dropped.
+    /// A clone of the executor's connection counter. The connection is counted until this is
+    /// dropped.
     pub(super) count_guard: Arc<()>,
 }
 
@@ -47,17 +56,24 @@ impl ClientAcceptor {
     /// Creates an acceptor without executors.
     #[must_use]
     pub fn new(max_connections: usize, inherited: Vec<DetachedSocket>) -> ClientAcceptor {
-        ClientAcceptor { executors: Vec::new(), max_connections, next_executor: Cell::new(0), inherited }
+        ClientAcceptor {
+            executors: Vec::new(),
+            max_connections,
+            next_executor: Cell::new(0),
+            inherited,
+        }
     }
 
-    /// Registers an executor. Returns the receiver of its connections, which it must pass to [`serve`](super::serve).
+    /// Registers an executor. Returns the receiver of its connections, which it must pass to
+    /// [`serve`](super::serve).
     pub fn add_executor(&mut self) -> IncomingConnections {
         let (sender, receiver) = channel(MAX_QUEUED);
         self.executors.push((sender, Arc::default()));
         IncomingConnections(receiver)
     }
 
-    /// Accepts connections until `shutdown` completes, and then closes the listeners. The port of each TCP listener is also bound at the additional addresses in `host`.
+    /// Accepts connections until `shutdown` completes, and then closes the listeners. The port of
+    /// each TCP listener is also bound at the additional addresses in `host`.
     pub async fn run(
         mut self,
         listeners: Vec<(StreamListener, ListenerServices)>,
@@ -85,8 +101,9 @@ impl ClientAcceptor {
             tasks.push(runtime::spawn(accept(listener)));
 
             let bind_and_accept = move |addr| StreamListener::bind_exclusive(addr).map(&accept);
-            tasks
-                .extend(first.map(|first| runtime::spawn(host.clone().serve_extra(first, bind_and_accept))));
+            tasks.extend(
+                first.map(|first| runtime::spawn(host.clone().serve_extra(first, bind_and_accept))),
+            );
         }
 
         shutdown.await;
@@ -101,7 +118,8 @@ impl ClientAcceptor {
             match listener.accept_detached().await {
                 Ok(socket) => {
                     self.hand_off(socket, services).await;
-                    // `accept` is always ready during a flood of connections, so yield, or other tasks would starve.
+                    // `accept` is always ready during a flood of connections, so yield, or other
+                    // tasks would starve.
                     runtime::yield_if_needed().await;
                 }
                 Err(error) => {
@@ -119,24 +137,30 @@ impl ClientAcceptor {
     async fn hand_off(&self, socket: DetachedSocket, services: ListenerServices) {
         let (sender, counter) = &self.executors[self.choose_executor()];
         if self.is_full() {
-            // Only a few file descriptors are reserved beyond the connection limit, and each queued connection uses one. So wait until the executor has emptied its queue.
+            // Only a few file descriptors are reserved beyond the connection limit, and each queued
+            // connection uses one. So wait until the executor has emptied its queue.
             drop(sender.reserve_many(MAX_QUEUED).await);
         }
 
         // Sending fails only if the executor could not start. The server then stops.
-        let _ = sender.send(AcceptedConnection { socket, services, count_guard: Arc::clone(counter) }).await;
+        let _ = sender
+            .send(AcceptedConnection { socket, services, count_guard: Arc::clone(counter) })
+            .await;
     }
 
-    /// Returns the index of the executor for the next connection: the one with the fewest connections, or the next in round robin at the connection limit.
+    /// Returns the index of the executor for the next connection: the one with the fewest
+    /// connections, or the next in round robin at the connection limit.
     fn choose_executor(&self) -> usize {
         let count = self.executors.len();
         let mut chosen = self.next_executor.get();
 
-        // At the connection limit, each new connection evicts another one, and an executor can evict only its own connections. Round robin spreads the evictions over all executors.
+        // At the connection limit, each new connection evicts another one, and an executor can
+        // evict only its own connections. Round robin spreads the evictions over all executors.
         if !self.is_full() {
             let round_robin = (chosen..count).chain(0..chosen);
-            chosen =
-                round_robin.min_by_key(|executor| self.connection_count(*executor)).expect("an executor serves");
+            chosen = round_robin
+                .min_by_key(|executor| self.connection_count(*executor))
+                .expect("an executor serves");
         }
 
         self.next_executor.set((chosen + 1) % count);
@@ -144,7 +168,8 @@ impl ClientAcceptor {
     }
 
     fn is_full(&self) -> bool {
-        let open_count: usize = (0..self.executors.len()).map(|executor| self.connection_count(executor)).sum();
+        let open_count: usize =
+            (0..self.executors.len()).map(|executor| self.connection_count(executor)).sum();
         open_count >= self.max_connections
     }
 
@@ -153,17 +178,24 @@ impl ClientAcceptor {
     }
 }
 
-/// Returns the services for an inherited connection, given the local address that its client connected to.
+/// Returns the services for an inherited connection, given the local address that its client
+/// connected to.
 ///
-/// The listener with exactly that address is preferred. Otherwise a listener on the same port is used: first one on the wildcard address, then any other, which may be bound at additional addresses.
+/// The listener with exactly that address is preferred. Otherwise a listener on the same port is
+/// used: first one on the wildcard address, then any other, which may be bound at additional
+/// addresses.
 fn services_at<'a>(
     local_addr: &StreamAddress,
     listeners: impl Iterator<Item = (&'a StreamAddress, ListenerServices)>,
 ) -> Option<ListenerServices> {
     let port = |addr: &StreamAddress| addr.as_ip().map(|socket_addr| socket_addr.port());
-    let is_wildcard = |addr: &StreamAddress| addr.as_ip().is_some_and(|socket_addr| socket_addr.ip().is_unspecified());
+    let is_wildcard = |addr: &StreamAddress| {
+        addr.as_ip().is_some_and(|socket_addr| socket_addr.ip().is_unspecified())
+    };
     let same_port = listeners.filter(|(addr, _)| port(addr) == port(local_addr));
-    same_port.max_by_key(|(addr, _)| (*addr == local_addr, is_wildcard(addr))).map(|(_, services)| services)
+    same_port
+        .max_by_key(|(addr, _)| (*addr == local_addr, is_wildcard(addr)))
+        .map(|(_, services)| services)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Connects client connections to the service: passes the inputs of calls to the service, and routes its outputs back to the right connection.
+//! Connects client connections to the service: passes the inputs of calls to the service, and
+//! routes its outputs back to the right connection.
 //!
 //! ```text
 //!   connection ── ServiceBackend::send(CallId, CallInput) ──> service, on this executor or another one
@@ -6,7 +7,8 @@
 //!       +── OutputInbox <── OutputRouter::deliver(CallId, CallOutput) ────+
 //! ```
 //!
-//! Outputs that arrive before the connection's task runs again wake it only once, and are sent to the client together.
+//! Outputs that arrive before the connection's task runs again wake it only once, and are sent to
+//! the client together.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -14,17 +16,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
 
-use crate::service::{CallId, CallEnvelope, CallInput, CallOutput, BudgetPermit};
+use crate::service::{BudgetPermit, CallEnvelope, CallId, CallInput, CallOutput};
 
 /// The interface through which the connections of one executor reach the service.
 pub trait ServiceBackend: 'static {
-    /// Passes an input of a call to the service. Never blocks. The service may deliver outputs before this function returns, or later.
+    /// Passes an input of a call to the service. Never blocks. The service may deliver outputs
+    /// before this function returns, or later.
     fn send(&self, call: CallId, input: CallInput);
 
     /// Returns the router of this executor.
     fn router(&self) -> &OutputRouter;
 
-    /// Closes a call, so that its remaining outputs are discarded. If the service has not ended the call yet, sends it [`CallInput::Close`] if the client got the last response, and [`CallInput::Cancel`] otherwise.
+    /// Closes a call, so that its remaining outputs are discarded. If the service has not ended the
+    /// call yet, sends it [`CallInput::Close`] if the client got the last response, and
+    /// [`CallInput::Cancel`] otherwise.
     fn close(&self, call: Option<CallId>, is_response_sent: bool) {
         if let Some(id) = call.filter(|id| self.router().close(*id)) {
             self.send(id, if is_response_sent { CallInput::Close } else { CallInput::Cancel });
@@ -38,9 +43,11 @@ pub trait ServiceBackend: 'static {
             return;
         }
 
-        // The call is closed, but the service still expects an input: the first `Close` may have overtaken a call that was forwarded by way of a shard. So send another `Close`.
+        // The call is closed, but the service still expects an input: the first `Close` may have
+        // overtaken a call that was forwarded by way of a shard. So send another `Close`.
         //
-        // Sending it can re-enter this function for thousands of similar outputs. Only the outermost invocation sends, so that the recursion cannot overflow the stack.
+        // Sending it can re-enter this function for thousands of similar outputs. Only the
+        // outermost invocation sends, so that the recursion cannot overflow the stack.
         router.pending_closes.borrow_mut().push(call);
         if !router.is_sending_closes.replace(true) {
             let next = || router.pending_closes.borrow_mut().pop();
@@ -60,23 +67,29 @@ pub struct OutputRouter {
     routes: RefCell<slab::Slab<OutputRoute>>,
     /// The closed calls that need another [`CallInput::Close`].
     pending_closes: RefCell<Vec<CallId>>,
-    /// True while an invocation of [`ServiceBackend::deliver`] is sending `pending_closes`. Nested invocations then only add to that list.
+    /// True while an invocation of [`ServiceBackend::deliver`] is sending `pending_closes`. Nested
+    /// invocations then only add to that list.
     is_sending_closes: Cell<bool>,
 }
 
-/// The destination of one call's outputs, and the resources that the call holds until the service ends it.
+/// The destination of one call's outputs, and the resources that the call holds until the service
+/// ends it.
 struct OutputRoute {
     generation: u32,
     inbox: Rc<OutputInbox>,
-    /// The number that identifies the call within its connection, or `None` once the call is closed.
+    /// The number that identifies the call within its connection, or `None` once the call is
+    /// closed.
     token: Option<u64>,
-    /// The budget for the request's memory. It is held here because the service keeps the request even after the client has disconnected.
+    /// The budget for the request's memory. It is held here because the service keeps the request
+    /// even after the client has disconnected.
     _request_bytes: Option<BudgetPermit>,
-    /// The last reference to the request. The connection's executor thus frees the request, and the service spends no time on that.
+    /// The last reference to the request. The connection's executor thus frees the request, and the
+    /// service spends no time on that.
     _envelope: Option<Arc<CallEnvelope>>,
 }
 
-/// The outputs of the service that one connection has not processed yet. There are at most three per call.
+/// The outputs of the service that one connection has not processed yet. There are at most three
+/// per call.
 pub(super) struct OutputInbox {
     waker: Waker,
     outputs: RefCell<VecDeque<(u64, CallOutput)>>,
@@ -96,7 +109,8 @@ impl OutputRouter {
         }
     }
 
-    /// Registers a call, so that its outputs go to `inbox` under `token`. Returns the id by which the service refers to the call.
+    /// Registers a call, so that its outputs go to `inbox` under `token`. Returns the id by which
+    /// the service refers to the call.
     pub(super) fn open(
         &self,
         inbox: &Rc<OutputInbox>,
@@ -107,13 +121,19 @@ impl OutputRouter {
         let generation = self.next_generation.replace(self.next_generation.get().wrapping_add(1));
         let inbox = Rc::clone(inbox);
         let token = Some(token);
-        let route =
-            OutputRoute { generation, inbox, token, _request_bytes: request_permit, _envelope: envelope };
+        let route = OutputRoute {
+            generation,
+            inbox,
+            token,
+            _request_bytes: request_permit,
+            _envelope: envelope,
+        };
         let slot = self.routes.borrow_mut().insert(route) as u32;
         CallId { executor: self.executor, slot, generation }
     }
 
-    /// Discards all future outputs of a call. Returns true if the call was still open, in which case the caller must notify the service.
+    /// Discards all future outputs of a call. Returns true if the call was still open, in which
+    /// case the caller must notify the service.
     pub(super) fn close(&self, call: CallId) -> bool {
         let mut routes = self.routes.borrow_mut();
         let route =
@@ -121,7 +141,9 @@ impl OutputRouter {
         route.is_some_and(|route| route.token.take().is_some())
     }
 
-    /// Queues an output in the inbox of its call, or discards it if the call is closed. Returns false if the call is closed and the output does not end it: the service then waits for an input that the connection will not send.
+    /// Queues an output in the inbox of its call, or discards it if the call is closed. Returns
+    /// false if the call is closed and the output does not end it: the service then waits for an
+    /// input that the connection will not send.
     fn deliver(&self, call: CallId, output: CallOutput) -> bool {
         let mut routes = self.routes.borrow_mut();
         let OutputRoute { generation, inbox, token, .. } = &routes[call.slot as usize];

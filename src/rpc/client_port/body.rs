@@ -1,8 +1,13 @@
 //! Reads the messages of a request body, and charges their memory to the client's budgets.
 //!
-//! A message that is large once decoded must first be admitted, which means that it acquires its size from the request budget. While it waits, the client receives no more flow-control window, so a burst of large requests stays in the client and not in the server's memory. Once admitted, the message gets enough window for all its remaining bytes.
+//! A message that is large once decoded must first be admitted, which means that it acquires its
+//! size from the request budget. While it waits, the client receives no more flow-control window,
+//! so a burst of large requests stays in the client and not in the server's memory. Once admitted,
+//! the message gets enough window for all its remaining bytes.
 //!
-//! A client may ignore its window, so every buffered byte is also charged to a permit: that of an admitted message, that of a busy pipeline, or else one from the buffer budget. If the buffer budget is exhausted, the call is rejected.
+//! A client may ignore its window, so every buffered byte is also charged to a permit: that of an
+//! admitted message, that of a busy pipeline, or else one from the buffer budget. If the buffer
+//! budget is exhausted, the call is rejected.
 
 use std::net::IpAddr;
 use std::task::{Context, Poll, ready};
@@ -13,7 +18,9 @@ use super::codec::RequestDecoder;
 use super::exchange::{AbortReason, RequestBody};
 use super::grpc::framing::PREFIX_BYTES;
 use super::port::PortState;
-use crate::service::{FairBudget, Error, ClientLimits, Method, MethodMode, OverloadCause, BudgetPermit, TxnLimits};
+use crate::service::{
+    BudgetPermit, ClientLimits, Error, FairBudget, Method, MethodMode, OverloadCause, TxnLimits,
+};
 
 /// The estimated memory overhead of a decoded message, in addition to its encoded size.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
@@ -25,21 +32,26 @@ pub(super) struct BodyReader<S> {
     decoder: RequestDecoder,
     /// True once the client has sent the last byte of the body.
     has_ended: bool,
-    /// The error caused by a message of a bidirectional stream. It is reported only after the service has responded to the messages before it.
+    /// The error caused by a message of a bidirectional stream. It is reported only after the
+    /// service has responded to the messages before it.
     pub(super) deferred_failure: Option<AbortReason>,
-    /// The number of received bytes whose flow-control window has not been returned to the client yet.
+    /// The number of received bytes whose flow-control window has not been returned to the client
+    /// yet.
     withheld_bytes: usize,
     /// The permit for the bytes that a busy pipeline may send in addition to its normal window.
     ahead_permit: Option<BudgetPermit>,
     /// The permit for the buffered bytes that `admission_permit` and `ahead_permit` do not cover.
     buffer_permit: Option<BudgetPermit>,
-    /// The memory of the messages that were passed to the service and that it may still be processing.
+    /// The memory of the messages that were passed to the service and that it may still be
+    /// processing.
     delivered_bytes: usize,
-    /// True if `admission_permit` belongs to a message that was already passed to the service, and not to one that is still arriving.
+    /// True if `admission_permit` belongs to a message that was already passed to the service, and
+    /// not to one that is still arriving.
     is_admitted_message_delivered: bool,
     /// True if flow-control window was returned to the client since the last tick.
     has_progressed: bool,
-    /// The permit from the request budget for a large message. It may still be waiting in the budget's queue.
+    /// The permit from the request budget for a large message. It may still be waiting in the
+    /// budget's queue.
     pub(super) admission_permit: Option<BudgetPermit>,
 }
 
@@ -71,7 +83,9 @@ pub(super) struct RequestBudgets {
     pub(super) txn: TxnLimits,
     /// The size of the received messages that have not been reported to the metrics yet.
     pub(super) received_bytes: usize,
-    /// The work spent on decompressing and translating messages in the current time slice, in bytes. It is limited separately from the bytes read, because 2 KiB of gzip can expand to a message of the maximum size.
+    /// The work spent on decompressing and translating messages in the current time slice, in
+    /// bytes. It is limited separately from the bytes read, because 2 KiB of gzip can expand to a
+    /// message of the maximum size.
     pub(super) work_bytes: usize,
 }
 
@@ -125,7 +139,8 @@ impl<S: RequestBody> BodyReader<S> {
         polled.map_ok(|message| message.expect("a decoder refuses or supplies a missing one"))
     }
 
-    /// Polls for the next batch of messages of a bidirectional stream. An empty batch means that the client has ended the stream.
+    /// Polls for the next batch of messages of a bidirectional stream. An empty batch means that
+    /// the client has ended the stream.
     pub(super) fn poll_messages(
         &mut self,
         budgets: &mut RequestBudgets,
@@ -134,7 +149,9 @@ impl<S: RequestBody> BodyReader<S> {
         self.finish_messages();
 
         let mut messages = Vec::new();
-        while messages.len() < ClientLimits::MAX_BATCHED_MESSAGES && !self.is_admitted_message_delivered {
+        while messages.len() < ClientLimits::MAX_BATCHED_MESSAGES
+            && !self.is_admitted_message_delivered
+        {
             let polled = self.poll_admitted_message(budgets, cx);
             if !messages.is_empty()
                 && let Poll::Ready(Err(abort)) = polled
@@ -146,8 +163,8 @@ impl<S: RequestBody> BodyReader<S> {
             match polled? {
                 Poll::Ready(Some(message)) => {
                     self.is_admitted_message_delivered = self.admission_permit.is_some();
-                    self.delivered_bytes +=
-                        MESSAGE_OVERHEAD_BYTES + message.len().min(self.admission_threshold_bytes(budgets));
+                    self.delivered_bytes += MESSAGE_OVERHEAD_BYTES
+                        + message.len().min(self.admission_threshold_bytes(budgets));
                     messages.push(message);
                 }
                 Poll::Pending if messages.is_empty() => {
@@ -163,10 +180,14 @@ impl<S: RequestBody> BodyReader<S> {
 
     /// Returns the part of the request budget that the last delivered batch of messages holds.
     pub(super) fn admitted_bytes(&self) -> usize {
-        self.admission_permit.as_ref().filter(|_| self.is_admitted_message_delivered).map_or(0, BudgetPermit::amount)
+        self.admission_permit
+            .as_ref()
+            .filter(|_| self.is_admitted_message_delivered)
+            .map_or(0, BudgetPermit::amount)
     }
 
-    /// Releases the budget held for the last delivered batch of messages, once the caller is done with it.
+    /// Releases the budget held for the last delivered batch of messages, once the caller is done
+    /// with it.
     pub(super) fn finish_messages(&mut self) {
         if std::mem::take(&mut self.is_admitted_message_delivered) {
             self.admission_permit = None;
@@ -175,7 +196,10 @@ impl<S: RequestBody> BodyReader<S> {
     }
 
     /// Reads and discards the rest of the body. Returns `Ready` at the end of the body.
-    pub(super) fn poll_discard_rest(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AbortReason>> {
+    pub(super) fn poll_discard_rest(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), AbortReason>> {
         while !self.has_ended {
             self.stream.release(std::mem::take(&mut self.withheld_bytes), 0);
             let data = ready!(self.stream.poll_data(cx)?);
@@ -193,7 +217,9 @@ impl<S: RequestBody> BodyReader<S> {
         }
     }
 
-    /// Buffers the bytes of a bidirectional stream that arrive before the service asks for more messages. Returns no flow-control window to the client, so that a correct client soon stops sending.
+    /// Buffers the bytes of a bidirectional stream that arrive before the service asks for more
+    /// messages. Returns no flow-control window to the client, so that a correct client soon stops
+    /// sending.
     pub(super) fn buffer_input(
         &mut self,
         budgets: &RequestBudgets,
@@ -203,22 +229,28 @@ impl<S: RequestBody> BodyReader<S> {
         self.charge_buffered(budgets)
     }
 
-    /// Returns true if an admitted message has made no progress since the last tick, while other requests wait for the budget that it holds. Call it once per tick: it resets the progress flag.
+    /// Returns true if an admitted message has made no progress since the last tick, while other
+    /// requests wait for the budget that it holds. Call it once per tick: it resets the progress
+    /// flag.
     pub(super) fn blocks_others(&mut self) -> bool {
-        // A message that is still waiting for admission counts as progressing, so that it has at least one full tick after it is admitted.
+        // A message that is still waiting for admission counts as progressing, so that it has at
+        // least one full tick after it is admitted.
         let is_waiting = self.admission_permit.as_ref().is_some_and(BudgetPermit::is_waiting);
         let has_progressed = std::mem::replace(&mut self.has_progressed, is_waiting);
         !has_progressed && self.admission_permit.as_ref().is_some_and(BudgetPermit::blocks_others)
     }
 
-    /// Releases the permit for sending ahead if the pipeline has been idle since the last tick. The client keeps the window that it was granted, and the next large message acquires the permit again.
+    /// Releases the permit for sending ahead if the pipeline has been idle since the last tick. The
+    /// client keeps the window that it was granted, and the next large message acquires the permit
+    /// again.
     pub(super) fn release_idle_budget(&mut self) {
         if !self.has_progressed && self.withheld_bytes == 0 {
             self.ahead_permit = None;
         }
     }
 
-    /// Adds the current message to the upload statistics of its connection, if the message needs admission.
+    /// Adds the current message to the upload statistics of its connection, if the message needs
+    /// admission.
     pub(super) fn add_to(&self, uploads: &mut UploadStats) {
         match &self.admission_permit {
             Some(claim) if claim.is_waiting() => {
@@ -234,9 +266,12 @@ impl<S: RequestBody> BodyReader<S> {
         }
     }
 
-    /// Ends the wait of a message that waits for admission while its client still has bytes to send.
+    /// Ends the wait of a message that waits for admission while its client still has bytes to
+    /// send.
     ///
-    /// If the message fits in `borrowable_bytes`, admits it outside the request budget and subtracts its size. Otherwise withdraws it from the queue and returns false, and the caller must reject the call.
+    /// If the message fits in `borrowable_bytes`, admits it outside the request budget and
+    /// subtracts its size. Otherwise withdraws it from the queue and returns false, and the caller
+    /// must reject the call.
     pub(super) fn stop_waiting(
         &mut self,
         budgets: &RequestBudgets,
@@ -248,7 +283,8 @@ impl<S: RequestBody> BodyReader<S> {
 
         let needed_bytes = self.decoder.needed_bytes(self.admission_threshold_bytes(budgets));
         let Some(left_bytes) = borrowable_bytes.checked_sub(needed_bytes) else {
-            // Leave the budget's queue now, because a rejected pipeline stays open until its client has read the results.
+            // Leave the budget's queue now, because a rejected pipeline stays open until its client
+            // has read the results.
             self.admission_permit = None;
             return false;
         };
@@ -260,14 +296,19 @@ impl<S: RequestBody> BodyReader<S> {
         true
     }
 
-    /// Charges the buffered bytes that no other permit covers to the buffer budget. If they do not fit, discards them and fails, and the caller must not read another message.
+    /// Charges the buffered bytes that no other permit covers to the buffer budget. If they do not
+    /// fit, discards them and fails, and the caller must not read another message.
     fn charge_buffered(&mut self, budgets: &RequestBudgets) -> Result<(), AbortReason> {
         // An admission permit covers one message, but not the bytes of later messages.
         let mut covered_bytes = self.ahead_permit.as_ref().map_or(0, BudgetPermit::amount);
-        if !self.is_admitted_message_delivered && self.admission_permit.as_ref().is_some_and(|permit| !permit.is_waiting()) {
-            covered_bytes += PREFIX_BYTES + self.decoder.needed_bytes(self.admission_threshold_bytes(budgets));
+        if !self.is_admitted_message_delivered
+            && self.admission_permit.as_ref().is_some_and(|permit| !permit.is_waiting())
+        {
+            covered_bytes +=
+                PREFIX_BYTES + self.decoder.needed_bytes(self.admission_threshold_bytes(budgets));
         }
-        let bytes = self.delivered_bytes + self.decoder.retain_buffered().saturating_sub(covered_bytes);
+        let bytes =
+            self.delivered_bytes + self.decoder.retain_buffered().saturating_sub(covered_bytes);
 
         let permit =
             self.buffer_permit.get_or_insert_with(|| budgets.buffer_bytes.permit(budgets.client));
@@ -275,20 +316,26 @@ impl<S: RequestBody> BodyReader<S> {
             return Ok(());
         }
 
-        // Free the buffer now, because a rejected pipeline stays open until its client has read the results.
+        // Free the buffer now, because a rejected pipeline stays open until its client has read the
+        // results.
         self.decoder.clear();
         Err(Error::Overloaded(OverloadCause::WaitingRequests).into())
     }
 
-    /// Returns how many bytes the client may send in addition to its normal window, while a message is incomplete. For a pipeline with a large message, first tries to acquire the permit for sending ahead.
+    /// Returns how many bytes the client may send in addition to its normal window, while a message
+    /// is incomplete. For a pipeline with a large message, first tries to acquire the permit for
+    /// sending ahead.
     fn ahead_bytes(&mut self, budgets: &RequestBudgets, needed_bytes: usize) -> usize {
-        // In a pipeline, more messages follow this one. If the window covered only one message at a time, each message would cost a round trip.
+        // In a pipeline, more messages follow this one. If the window covered only one message at a
+        // time, each message would cost a round trip.
         if self.method == Method::Pipeline && needed_bytes > budgets.small_request_bytes {
             let permit = || budgets.window_bytes.permit(budgets.client);
-            let _fits = self.ahead_permit.get_or_insert_with(permit).resize(budgets.pipeline_ahead_bytes);
+            let _fits =
+                self.ahead_permit.get_or_insert_with(permit).resize(budgets.pipeline_ahead_bytes);
         }
 
-        // An incomplete body counts as small while few bytes have arrived, whatever its `Content-Length` says. No budget covers the rest yet, so it gets no window for the rest.
+        // An incomplete body counts as small while few bytes have arrived, whatever its
+        // `Content-Length` says. No budget covers the rest yet, so it gets no window for the rest.
         let is_covered = self.admission_permit.is_some() || self.method == Method::Pipeline;
         let missing_bytes = if is_covered { self.decoder.missing_bytes() } else { 0 };
         missing_bytes.max(self.ahead_permit.as_ref().map_or(0, BudgetPermit::amount))
@@ -309,7 +356,9 @@ impl<S: RequestBody> BodyReader<S> {
         Ok(true)
     }
 
-    /// Polls for the next complete message, which must pass admission if it is large, and returns flow-control window for the bytes that were consumed. Returns `None` at the end of a bidirectional stream.
+    /// Polls for the next complete message, which must pass admission if it is large, and returns
+    /// flow-control window for the bytes that were consumed. Returns `None` at the end of a
+    /// bidirectional stream.
     fn poll_admitted_message(
         &mut self,
         budgets: &mut RequestBudgets,
@@ -342,7 +391,8 @@ impl<S: RequestBody> BodyReader<S> {
             self.decoder.reserve();
         }
 
-        // Return window only for the current message. Later messages in the buffer are not admitted yet.
+        // Return window only for the current message. Later messages in the buffer are not admitted
+        // yet.
         let released_bytes = self.withheld_bytes.saturating_sub(self.decoder.trailing_bytes());
         let ahead_bytes = if is_complete { 0 } else { self.ahead_bytes(budgets, needed_bytes) };
         self.stream.release(released_bytes, ahead_bytes);

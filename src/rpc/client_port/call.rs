@@ -1,4 +1,5 @@
-//! The state of one open call in each of its stages: receiving the request, waiting for the service, and sending the response. `calls/mod.rs` moves calls between the stages.
+//! The state of one open call in each of its stages: receiving the request, waiting for the
+//! service, and sending the response. `calls/mod.rs` moves calls between the stages.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -10,7 +11,7 @@ use super::exchange::HttpResponder;
 use super::port::RemoteClient;
 use super::route::CallOptions;
 use super::streaming::StreamingResponse;
-use crate::service::{CallId, CallHead, HealthPage, ClientIdentity};
+use crate::service::{CallHead, CallId, ClientIdentity, HealthPage};
 
 /// The state that an open call has in every stage.
 pub(super) struct OpenCall {
@@ -20,15 +21,22 @@ pub(super) struct OpenCall {
     pub(super) source: Arc<ClientIdentity>,
     pub(super) started_at: Instant,
     pub(super) deadline: Option<Instant>,
-    /// The id by which the service refers to the call. `None` until the request is passed to the service.
+    /// The id by which the service refers to the call. `None` until the request is passed to the
+    /// service.
     pub(super) id: Option<CallId>,
     /// If the call serves a health page: the page, while the service runs one of its checks.
     pub(super) page: Option<Box<HealthPage>>,
 }
 
 impl OpenCall {
-    /// Builds the description of the caller and the call's options for the service, after a request of `request_bytes` has been read.
-    pub(super) fn head(&self, remote: &RemoteClient, request_bytes: usize, now: Instant) -> CallHead {
+    /// Builds the description of the caller and the call's options for the service, after a request
+    /// of `request_bytes` has been read.
+    pub(super) fn head(
+        &self,
+        remote: &RemoteClient,
+        request_bytes: usize,
+        now: Instant,
+    ) -> CallHead {
         let ms_between = |from: Instant, to: Instant| {
             if from == to { 0 } else { (to - from).as_millis() as u64 }
         };
@@ -43,8 +51,13 @@ impl OpenCall {
             backup_format: self.options.backup_format,
             identity: Some(Arc::clone(&self.source)),
             request_bytes: request_bytes as u32,
-            // For a health page, the time since the start was spent on earlier checks, not on receiving a request.
-            request_ms: if self.page.is_some() { 0 } else { ms_between(self.started_at, now) as u32 },
+            // For a health page, the time since the start was spent on earlier checks, not on
+            // receiving a request.
+            request_ms: if self.page.is_some() {
+                0
+            } else {
+                ms_between(self.started_at, now) as u32
+            },
         }
     }
 }
@@ -62,7 +75,8 @@ pub(super) struct WaitingCall<R> {
     pub(super) responder: R,
 }
 
-/// A call whose response cannot be sent at once: a stream, a large message, or a response to a slow client.
+/// A call whose response cannot be sent at once: a stream, a large message, or a response to a slow
+/// client.
 pub(super) struct SendingCall<R: HttpResponder> {
     pub(super) call: OpenCall,
     pub(super) streaming: StreamingResponse<R>,
@@ -71,7 +85,8 @@ pub(super) struct SendingCall<R: HttpResponder> {
 }
 
 impl<R: HttpResponder> SendingCall<R> {
-    /// Returns the reader of the client's messages. Panics unless the call is a bidirectional stream.
+    /// Returns the reader of the client's messages. Panics unless the call is a bidirectional
+    /// stream.
     pub(super) fn requests(&mut self) -> &mut BodyReader<R::Body> {
         self.streaming.requests.as_mut().expect("it is a two-way stream")
     }

@@ -1,12 +1,16 @@
-//! A waker that keeps a connection's task from rescheduling itself for work that its current time slice will do anyway.
+//! A waker that keeps a connection's task from rescheduling itself for work that its current time
+//! slice will do anyway.
 //!
-//! `h2` wakes the connection's task whenever something is queued, and that same task does all the queueing. So while the task is running, this waker only records a wake, and does not schedule another poll.
+//! `h2` wakes the connection's task whenever something is queued, and that same task does all the
+//! queueing. So while the task is running, this waker only records a wake, and does not schedule
+//! another poll.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::{Wake, Waker};
 
-/// The waker that a connection's task passes to `h2` and to its calls. While the task is running, it only records a wake instead of scheduling the task again.
+/// The waker that a connection's task passes to `h2` and to its calls. While the task is running,
+/// it only records a wake instead of scheduling the task again.
 pub(super) struct CoalescingWaker {
     task: Waker,
     is_running: AtomicBool,
@@ -15,7 +19,11 @@ pub(super) struct CoalescingWaker {
 
 impl CoalescingWaker {
     pub(super) fn new(task: Waker) -> CoalescingWaker {
-        CoalescingWaker { task, is_running: AtomicBool::new(false), is_woken: AtomicBool::new(false) }
+        CoalescingWaker {
+            task,
+            is_running: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
+        }
     }
 
     /// Marks the start of the task's time slice. From now on, wakes are only recorded.
@@ -24,12 +32,14 @@ impl CoalescingWaker {
         self.is_running.store(true, SeqCst);
     }
 
-    /// Returns true if a wake was recorded since the last call, and clears it. The caller must then handle the wake in this time slice.
+    /// Returns true if a wake was recorded since the last call, and clears it. The caller must then
+    /// handle the wake in this time slice.
     pub(super) fn take_woken(&self) -> bool {
         self.is_woken.swap(false, SeqCst)
     }
 
-    /// Marks the end of the task's time slice, so that wakes schedule the task again. Schedules it at once if a recorded wake was not handled.
+    /// Marks the end of the task's time slice, so that wakes schedule the task again. Schedules it
+    /// at once if a recorded wake was not handled.
     pub(super) fn end(&self) {
         self.is_running.store(false, SeqCst);
         if self.take_woken() {
@@ -44,7 +54,8 @@ impl Wake for CoalescingWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // `end` clears `is_running` and then reads `is_woken`, which is the opposite order. So at least one side sees the other's store, and no wake is lost.
+        // `end` clears `is_running` and then reads `is_woken`, which is the opposite order. So at
+        // least one side sees the other's store, and no wake is lost.
         self.is_woken.store(true, SeqCst);
         if !self.is_running.load(SeqCst) {
             self.task.wake_by_ref();

@@ -1,4 +1,5 @@
-//! Dispatches the decoding of requests and the encoding of responses to the codec of a call: gRPC, JSON, or the raw values of `/kv/KEY`.
+//! Dispatches the decoding of requests and the encoding of responses to the codec of a call: gRPC,
+//! JSON, or the raw values of `/kv/KEY`.
 
 use std::collections::VecDeque;
 
@@ -6,11 +7,11 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, StatusCode};
 
 use super::grpc::framing::{MessageAssembler, PREFIX_BYTES, put_prefix};
-use super::grpc::{self, GrpcDialect, GrpcDecoder};
+use super::grpc::{self, GrpcDecoder, GrpcDialect};
 use super::json::{self, JsonDecoder, JsonEncoder};
 use super::raw::{self, RawDecoder, RawEncoder};
 use super::reply;
-use crate::service::{ApiFamily, EncodeResponse, Error, Method, Response, ErrorStatus};
+use crate::service::{ApiFamily, EncodeResponse, Error, ErrorStatus, Method, Response};
 
 /// The format of a call's request and response bodies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +45,14 @@ impl BodyCodec {
         })
     }
 
-    /// Returns the response to a call that failed before its response headers were sent. `submitted_method` is the call's method if the request reached the service, and `None` otherwise.
-    pub(super) fn failure(self, status: &ErrorStatus, submitted_method: Option<Method>) -> http::Response<Bytes> {
+    /// Returns the response to a call that failed before its response headers were sent.
+    /// `submitted_method` is the call's method if the request reached the service, and `None`
+    /// otherwise.
+    pub(super) fn failure(
+        self,
+        status: &ErrorStatus,
+        submitted_method: Option<Method>,
+    ) -> http::Response<Bytes> {
         match self {
             BodyCodec::Grpc { .. } => grpc::failure(status),
             BodyCodec::Json if submitted_method.is_some_and(json::is_stream) => {
@@ -67,7 +74,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Returns true if the next message is complete, or the body has ended without one. If the call takes a single request, that is complete only at the end of the body.
+    /// Returns true if the next message is complete, or the body has ended without one. If the call
+    /// takes a single request, that is complete only at the end of the body.
     ///
     /// Call this first: the other methods refer to the next message as this method last found it.
     pub(super) fn is_complete(
@@ -82,7 +90,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Returns an upper bound for the memory of the next message once it is decoded. While at most `small_bytes` of the message have arrived, may return the size received so far instead.
+    /// Returns an upper bound for the memory of the next message once it is decoded. While at most
+    /// `small_bytes` of the message have arrived, may return the size received so far instead.
     pub(super) fn needed_bytes(&self, small_bytes: usize) -> usize {
         match self {
             RequestDecoder::Grpc(decoder) => decoder.needed_bytes(small_bytes),
@@ -100,7 +109,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Returns an upper bound for the bytes of the next message that have not arrived yet, or 0 if that is unknown.
+    /// Returns an upper bound for the bytes of the next message that have not arrived yet, or 0 if
+    /// that is unknown.
     pub(super) fn missing_bytes(&self) -> usize {
         match self {
             RequestDecoder::Grpc(decoder) => decoder.missing_bytes(),
@@ -118,7 +128,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Removes and returns the next message, which must be complete. A compressed lease renewal may expand to at most `small_bytes`.
+    /// Removes and returns the next message, which must be complete. A compressed lease renewal may
+    /// expand to at most `small_bytes`.
     pub(super) fn take(
         &mut self,
         small_bytes: usize,
@@ -140,21 +151,24 @@ impl RequestDecoder {
         }
     }
 
-    /// Discards the buffered bytes of a gRPC call after a rejection. Only a bidirectional gRPC stream can outlive its rejection, so the other codecs need not do this.
+    /// Discards the buffered bytes of a gRPC call after a rejection. Only a bidirectional gRPC
+    /// stream can outlive its rejection, so the other codecs need not do this.
     pub(super) fn clear(&mut self) {
         if let RequestDecoder::Grpc(decoder) = self {
             decoder.assembler = MessageAssembler::default();
         }
     }
 
-    /// Returns true if messages must be decompressed or converted to protobuf. That work is added to `work_bytes`.
+    /// Returns true if messages must be decompressed or converted to protobuf. That work is added
+    /// to `work_bytes`.
     pub(super) fn needs_translation(&self) -> bool {
         !matches!(self, RequestDecoder::Grpc(GrpcDecoder { is_gzip: false, .. }))
     }
 }
 
 impl ResponseEncoder {
-    /// Starts encoding the next response. Call it only when the encoder [is empty](ResponseEncoder::is_empty).
+    /// Starts encoding the next response. Call it only when the encoder [is
+    /// empty](ResponseEncoder::is_empty).
     pub(super) fn push(&mut self, response: Response, chunks: &mut VecDeque<Bytes>) {
         match self {
             ResponseEncoder::Grpc(_) => {
@@ -168,7 +182,8 @@ impl ResponseEncoder {
         }
     }
 
-    /// Appends the next chunks of the response that was last pushed. It never appends an empty chunk.
+    /// Appends the next chunks of the response that was last pushed. It never appends an empty
+    /// chunk.
     pub(super) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
         match self {
             ResponseEncoder::Grpc(_) => {}
@@ -186,23 +201,29 @@ impl ResponseEncoder {
         }
     }
 
-    /// Returns true if the call's status is sent in trailers. The response headers then do not depend on the result, and can be sent before the first message.
+    /// Returns true if the call's status is sent in trailers. The response headers then do not
+    /// depend on the result, and can be sent before the first message.
     pub(super) fn has_trailers(&self) -> bool {
         matches!(self, ResponseEncoder::Grpc(_))
     }
 
-    /// Returns the headers of a successful response. `content_length` is the size of the whole body, if known.
+    /// Returns the headers of a successful response. `content_length` is the size of the whole
+    /// body, if known.
     pub(super) fn head(&self, content_length: Option<usize>) -> http::Response<()> {
         match self {
             ResponseEncoder::Grpc(_) => grpc::head(),
-            ResponseEncoder::Json(encoder) => {
-                reply::head(StatusCode::OK, reply::JSON, content_length.filter(|_| !encoder.is_stream))
-            }
+            ResponseEncoder::Json(encoder) => reply::head(
+                StatusCode::OK,
+                reply::JSON,
+                content_length.filter(|_| !encoder.is_stream),
+            ),
             ResponseEncoder::Raw(encoder) => encoder.head(content_length),
         }
     }
 
-    /// Returns the last bytes and the trailers of a response, or `None` if the format cannot report `failure` at this point, so that the response must be aborted. `has_unsent` is true if encoded chunks are being discarded.
+    /// Returns the last bytes and the trailers of a response, or `None` if the format cannot report
+    /// `failure` at this point, so that the response must be aborted. `has_unsent` is true if
+    /// encoded chunks are being discarded.
     pub(super) fn tail(
         &self,
         failure: Option<&ErrorStatus>,
@@ -214,8 +235,10 @@ impl ResponseEncoder {
             }
             (_, None) => Some((Bytes::new(), None)),
             (ResponseEncoder::Raw(_), Some(_)) => None,
-            (ResponseEncoder::Json(encoder), Some(status)) => (encoder.is_stream && !encoder.is_split && !has_unsent)
-                .then(|| (json::error_line(status.code, &status.message), None)),
+            (ResponseEncoder::Json(encoder), Some(status)) => {
+                (encoder.is_stream && !encoder.is_split && !has_unsent)
+                    .then(|| (json::error_line(status.code, &status.message), None))
+            }
         }
     }
 }

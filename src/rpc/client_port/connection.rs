@@ -1,6 +1,7 @@
 //! Serves one client connection in a single task, however many calls it has.
 //!
-//! Each time the task is woken it runs one time slice, which makes several passes over these steps and ends with one send:
+//! Each time the task is woken it runs one time slice, which makes several passes over these steps
+//! and ends with one send:
 //!
 //! ```text
 //!  write the responses that are ready --+
@@ -9,7 +10,8 @@
 //!  send all buffered bytes
 //! ```
 //!
-//! Everything that arrives during a time slice, or while the store is busy, is handled together in the next time slice. So batches grow with the load, without a timer.
+//! Everything that arrives during a time slice, or while the store is busy, is handled together in
+//! the next time slice. So batches grow with the load, without a timer.
 
 use std::io;
 use std::pin::Pin;
@@ -24,17 +26,19 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::backend::ServiceBackend;
 use super::calls::ConnectionCalls;
-use super::exchange::HttpResponder;
-use super::scheduler::QUANTUM;
-use super::port::{PortState, RemoteClient};
-use super::slots::{ConnectionSlot, ConnectionUsage};
 use super::coalescing_waker::CoalescingWaker;
+use super::exchange::HttpResponder;
+use super::port::{PortState, RemoteClient};
+use super::scheduler::QUANTUM;
+use super::slots::{ConnectionSlot, ConnectionUsage};
 use crate::runtime::AsyncTimer;
 use crate::service::ClientLimits;
 
-/// The maximum number of passes of the connection's loop in one time slice, before the task yields to others.
+/// The maximum number of passes of the connection's loop in one time slice, before the task yields
+/// to others.
 const MAX_PASSES: usize = 16;
-/// The number of passes that a time slice may make even if it has exceeded its [`QUANTUM`]. Two are needed, because the second pass writes what the first one has queued.
+/// The number of passes that a time slice may make even if it has exceeded its [`QUANTUM`]. Two are
+/// needed, because the second pass writes what the first one has queued.
 const MIN_PASSES: usize = 2;
 
 /// The reason why a connection ended.
@@ -67,31 +71,36 @@ pub(super) enum ConnectionEnd {
 }
 
 impl ConnectionEnd {
-    /// Returns true if the reason deserves a warning in the log, because it points to a misconfigured or hostile client, or to a lost call.
+    /// Returns true if the reason deserves a warning in the log, because it points to a
+    /// misconfigured or hostile client, or to a lost call.
     pub(super) fn should_warn(&self) -> bool {
         use ConnectionEnd::{Draining, Idle, Protocol, Socket};
         !matches!(self, Protocol(_) | Socket(_) | Idle | Draining)
     }
 }
 
-/// The HTTP/1 or HTTP/2 side of one connection: it reads requests from the socket and writes responses to it.
+/// The HTTP/1 or HTTP/2 side of one connection: it reads requests from the socket and writes
+/// responses to it.
 pub(super) trait HttpTransport {
     type Responder: HttpResponder;
 
     /// Resets the transport's per-slice limits at the start of the connection's time slice.
     fn begin_time_slice(&mut self);
 
-    /// Returns the number of bytes that can still be queued for the socket, by all responses together, before the client must read.
+    /// Returns the number of bytes that can still be queued for the socket, by all responses
+    /// together, before the client must read.
     fn writable_bytes(&self) -> usize;
 
-    /// Reads, writes and opens calls until it would block. Returns `Ready` when the connection is closed.
+    /// Reads, writes and opens calls until it would block. Returns `Ready` when the connection is
+    /// closed.
     fn poll<B: ServiceBackend>(
         &mut self,
         calls: &mut ConnectionCalls<B, Self::Responder>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionEnd>>;
 
-    /// Updates flow control, and sends the bytes that this time slice has queued. Returns the time at which the transport must be polled again, even if nothing arrives.
+    /// Updates flow control, and sends the bytes that this time slice has queued. Returns the time
+    /// at which the transport must be polled again, even if nothing arrives.
     fn end_time_slice<B: ServiceBackend>(
         &mut self,
         calls: &mut ConnectionCalls<B, Self::Responder>,
@@ -99,10 +108,13 @@ pub(super) trait HttpTransport {
         cx: &mut Context<'_>,
     ) -> Result<Option<Instant>, ConnectionEnd>;
 
-    /// Returns true once the HTTP/2 handshake has finished, or the first HTTP/1 request has arrived. See [`ConnectionUsage::is_established`].
+    /// Returns true once the HTTP/2 handshake has finished, or the first HTTP/1 request has
+    /// arrived. See [`ConnectionUsage::is_established`].
     fn is_established(&self) -> bool;
 
-    /// Runs the periodic liveness check, and fails if the client is gone or idle for too long. Otherwise returns true if the client has read bytes since the last tick, or no bytes are waiting for it.
+    /// Runs the periodic liveness check, and fails if the client is gone or idle for too long.
+    /// Otherwise returns true if the client has read bytes since the last tick, or no bytes are
+    /// waiting for it.
     fn tick(
         &mut self,
         usage: ConnectionUsage,
@@ -110,7 +122,8 @@ pub(super) trait HttpTransport {
         cx: &mut Context<'_>,
     ) -> Result<bool, ConnectionEnd>;
 
-    /// Starts a graceful shutdown: asks the client to start no new calls, and closes the connection once the open calls have ended.
+    /// Starts a graceful shutdown: asks the client to start no new calls, and closes the connection
+    /// once the open calls have ended.
     fn drain(&mut self);
 
     /// Notifies the client, on a best-effort basis, that the connection is closed immediately.
@@ -129,7 +142,8 @@ pub(super) struct ClientConnection<B: ServiceBackend, T: HttpTransport> {
     drain_deadline: Option<Instant>,
     /// The time of the next tick, which is the periodic check for slow and dead clients.
     next_tick: Instant,
-    /// The connection's only timer, and the time at which it fires. That is never later than the next deadline or tick.
+    /// The connection's only timer, and the time at which it fires. That is never later than the
+    /// next deadline or tick.
     alarm: Option<(AsyncTimer, Instant)>,
     coalescing_waker: Arc<CoalescingWaker>,
     /// `coalescing_waker` as a [`Waker`].
@@ -149,7 +163,12 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
         let waker = Waker::from(Arc::clone(&coalescing_waker));
         Box::new(ClientConnection {
             transport,
-            calls: ConnectionCalls::new(Rc::clone(port), remote, slot.usage.get().last_used, waker.clone()),
+            calls: ConnectionCalls::new(
+                Rc::clone(port),
+                remote,
+                slot.usage.get().last_used,
+                waker.clone(),
+            ),
             port: Rc::clone(port),
             slot: Rc::clone(slot),
             drain: Box::pin(port.drain.clone().cancelled_owned()),
@@ -163,7 +182,9 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
 
     /// Runs one time slice of the connection. Returns `Ready` when the connection has ended.
     ///
-    /// Everything within the time slice is polled with the connection's own waker, a [`CoalescingWaker`], which forwards a wake to the task only if this time slice does not handle it.
+    /// Everything within the time slice is polled with the connection's own waker, a
+    /// [`CoalescingWaker`], which forwards a wake to the task only if this time slice does not
+    /// handle it.
     pub(super) fn poll(&mut self) -> Poll<Result<(), ConnectionEnd>> {
         let waker = self.waker.clone();
         self.coalescing_waker.begin();
@@ -175,7 +196,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
     }
 
     fn run_time_slice(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionEnd>> {
-        // Check for eviction before reading new calls, so that the GOAWAY shows the client that those calls were not started and can be retried.
+        // Check for eviction before reading new calls, so that the GOAWAY shows the client that
+        // those calls were not started and can be retried.
         if self.slot.is_evicted.get() {
             self.transport.evict(cx);
             return Poll::Ready(Err(ConnectionEnd::Evicted));
@@ -195,7 +217,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
 
             self.calls.begin_pass(pass_began, self.transport.writable_bytes());
             self.calls.process_outputs();
-            // Clear the wake flag: the steps below handle every wake so far, so only a later one needs another pass.
+            // Clear the wake flag: the steps below handle every wake so far, so only a later one
+            // needs another pass.
             self.coalescing_waker.take_woken();
             if self.transport.poll(&mut self.calls, cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
@@ -236,7 +259,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
         if self.transport.is_established() { Ok(()) } else { Err(ConnectionEnd::Draining) }
     }
 
-    /// Fails the calls whose deadline has passed, runs the periodic checks for stalled clients if they are due, and enforces the drain timeout.
+    /// Fails the calls whose deadline has passed, runs the periodic checks for stalled clients if
+    /// they are due, and enforces the drain timeout.
     fn poll_alarm(&mut self, now: Instant, cx: &mut Context<'_>) -> Result<(), ConnectionEnd> {
         self.calls.expire(now);
         if now >= self.next_tick {
@@ -250,7 +274,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
                 return Err(ConnectionEnd::ResponsesUnread);
             }
 
-            // Some clients ignore GOAWAY while they have no open call, so close an idle connection after one tick of the drain.
+            // Some clients ignore GOAWAY while they have no open call, so close an idle connection
+            // after one tick of the drain.
             if self.drain_deadline.is_some() && !usage.is_busy && now >= usage.last_used + tick {
                 return Err(ConnectionEnd::Draining);
             }
@@ -262,7 +287,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
         }
     }
 
-    /// Sets the timer so that the task is woken for the next deadline or tick. Firing early is harmless, so a running timer is replaced only by an earlier one.
+    /// Sets the timer so that the task is woken for the next deadline or tick. Firing early is
+    /// harmless, so a running timer is replaced only by an earlier one.
     fn set_alarm(&mut self, transport_due: Option<Instant>, now: Instant, cx: &mut Context<'_>) {
         let due = [self.calls.next_deadline(), self.drain_deadline, transport_due]
             .into_iter()

@@ -1,6 +1,9 @@
-//! Serves the files of the web console at `/ui/`. They are in `src/console/`, and are embedded in the binary.
+//! Serves the files of the web console at `/ui/`. They are in `src/console/`, and are embedded in
+//! the binary.
 //!
-//! The files contain no data from the store, so a link from any page may open them. The console then calls the JSON gateway from its own origin, with the permissions of its user. A content security policy forbids other sources, inline scripts and framing.
+//! The files contain no data from the store, so a link from any page may open them. The console
+//! then calls the JSON gateway from its own origin, with the permissions of its user. A content
+//! security policy forbids other sources, inline scripts and framing.
 
 use bytes::Bytes;
 use http::header::{
@@ -10,7 +13,8 @@ use http::header::{
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
 
-/// The content security policy. It allows only the console's own files and requests, and uses Trusted Types so that no string can become markup or a script.
+/// The content security policy. It allows only the console's own files and requests, and uses
+/// Trusted Types so that no string can become markup or a script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
@@ -54,7 +58,8 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "value.js",
 ];
 
-/// Returns the response to a request for a file of the console, or `None` if the path does not belong to the console.
+/// Returns the response to a request for a file of the console, or `None` if the path does not
+/// belong to the console.
 pub(super) fn respond(head: &Parts) -> Option<Response<Bytes>> {
     let is_read = matches!(head.method, Verb::GET | Verb::HEAD);
     let file = match head.uri.path() {
@@ -70,14 +75,16 @@ pub(super) fn respond(head: &Parts) -> Option<Response<Bytes>> {
         .header(REFERRER_POLICY, "same-origin")
         .header("cross-origin-opener-policy", "same-origin")
         .header("cross-origin-resource-policy", "same-origin")
-        // Disable caching, so that a browser never mixes the files of two releases after an upgrade.
+        // Disable caching, so that a browser never mixes the files of two releases after an
+        // upgrade.
         .header(CACHE_CONTROL, "no-store");
 
     let (response, body) = match file {
         _ if !is_read => {
             (response.status(StatusCode::METHOD_NOT_ALLOWED).header(ALLOW, "GET, HEAD"), "")
         }
-        // The redirect is relative, because a reverse proxy may have stripped a prefix from the path.
+        // The redirect is relative, because a reverse proxy may have stripped a prefix from the
+        // path.
         None => (response.status(StatusCode::FOUND).header(LOCATION, "ui/"), ""),
         Some((name, text)) => (response.header(CONTENT_TYPE, content_type(name)), text),
     };

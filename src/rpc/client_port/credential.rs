@@ -7,10 +7,11 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 
 use super::grpc::GrpcMetadata;
-use crate::service::{CallerCredential, JwtKeys, BasicLogin};
+use crate::service::{BasicLogin, CallerCredential, JwtKeys};
 use crate::types::UserNameHash;
 
-/// The maximum number of parsed `Basic` logins cached per connection. A connection from a proxy carries the calls of several users.
+/// The maximum number of parsed `Basic` logins cached per connection. A connection from a proxy
+/// carries the calls of several users.
 const MAX_LOGINS: usize = 16;
 const GATEWAY_TOKEN: &str = "grpc-metadata-token";
 const BASIC: &[u8] = b"Basic ";
@@ -20,28 +21,38 @@ pub(super) struct CredentialReader {
     /// The hash of the common name in the client's certificate.
     common_name: Option<Arc<UserNameHash>>,
     jwt: Option<Arc<JwtKeys>>,
-    /// The text of the last token and the credential parsed from it. Most calls repeat the token, and need not parse it again.
+    /// The text of the last token and the credential parsed from it. Most calls repeat the token,
+    /// and need not parse it again.
     last_token: Option<(Box<[u8]>, CallerCredential)>,
-    /// The cached `Basic` logins. They are looked up by the hash of their header, so that the time of a comparison reveals nothing about a password.
+    /// The cached `Basic` logins. They are looked up by the hash of their header, so that the time
+    /// of a comparison reveals nothing about a password.
     logins: Vec<(Digest, Arc<BasicLogin>)>,
 }
 
 impl CredentialReader {
     pub(super) fn new(name: Option<UserNameHash>, jwt: Option<Arc<JwtKeys>>) -> CredentialReader {
-        CredentialReader { common_name: name.map(Arc::new), jwt, last_token: None, logins: Vec::new() }
+        CredentialReader {
+            common_name: name.map(Arc::new),
+            jwt,
+            last_token: None,
+            logins: Vec::new(),
+        }
     }
 
-    /// Returns the credential of a gRPC call. A token takes precedence over the common name of the client's certificate.
+    /// Returns the credential of a gRPC call. A token takes precedence over the common name of the
+    /// client's certificate.
     pub(super) fn read(&mut self, metadata: &GrpcMetadata<'_>) -> CallerCredential {
         let Some(token) = metadata.token.or(metadata.authorization) else {
-            // Ignore the certificate if the call comes through grpc-gateway. Otherwise all clients of the gateway would have the identity of its certificate.
+            // Ignore the certificate if the call comes through grpc-gateway. Otherwise all clients
+            // of the gateway would have the identity of its certificate.
             let name = self.common_name.clone().filter(|_| metadata.gateway_accept.is_none());
             return name.map_or(CallerCredential::None, CallerCredential::CertificateName);
         };
         self.token_credential(token)
     }
 
-    /// Returns the token or the password of a call to `/v3/` or `/kv/`. The client's certificate is never used, because a browser sends it on behalf of any page.
+    /// Returns the token or the password of a call to `/v3/` or `/kv/`. The client's certificate is
+    /// never used, because a browser sends it on behalf of any page.
     pub(super) fn read_http(&mut self, headers: &HeaderMap) -> CallerCredential {
         if let Some(token) = headers.get(GATEWAY_TOKEN) {
             return self.token_credential(token);
@@ -49,14 +60,15 @@ impl CredentialReader {
 
         let Some(header) = headers.get(AUTHORIZATION) else { return CallerCredential::None };
         match header.as_bytes().split_at_checked(BASIC.len()) {
-            Some((scheme, encoded)) if scheme.eq_ignore_ascii_case(BASIC) => {
-                self.cached_login(encoded).map_or(CallerCredential::Malformed, CallerCredential::Password)
-            }
+            Some((scheme, encoded)) if scheme.eq_ignore_ascii_case(BASIC) => self
+                .cached_login(encoded)
+                .map_or(CallerCredential::Malformed, CallerCredential::Password),
             _ => self.token_credential(header),
         }
     }
 
-    /// Returns the login for the base64 text of a `Basic` header, from the cache if possible. Returns `None` if the text is malformed.
+    /// Returns the login for the base64 text of a `Basic` header, from the cache if possible.
+    /// Returns `None` if the text is malformed.
     fn cached_login(&mut self, encoded: &[u8]) -> Option<Arc<BasicLogin>> {
         let hash = digest(&SHA256, encoded);
         let known = self.logins.iter().find(|(known, _)| known.as_ref() == hash.as_ref());
@@ -66,7 +78,8 @@ impl CredentialReader {
 
         let login = Arc::new(BasicLogin::parse(encoded)?);
         if self.logins.len() == MAX_LOGINS {
-            // Evict a login whose password was never verified, so that wrong passwords do not push out correct ones.
+            // Evict a login whose password was never verified, so that wrong passwords do not push
+            // out correct ones.
             let unverified = self.logins.iter().position(|(_, login)| !login.was_verified());
             self.logins.remove(unverified.unwrap_or(0));
         }
@@ -124,6 +137,9 @@ mod tests {
         assert_matches!(read("token", &token[1..]), CallerCredential::Malformed);
         assert_matches!(read("other", &token), CallerCredential::CertificateName(_));
         assert_matches!(read("grpcgateway-accept", "*/*"), CallerCredential::None);
-        assert_matches!(read("authorization", &format!("Bearer {token}")), CallerCredential::Token(_));
+        assert_matches!(
+            read("authorization", &format!("Bearer {token}")),
+            CallerCredential::Token(_)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The traits through which a call reads its request body and sends its response. HTTP/1 and HTTP/2 both implement them.
+//! The traits through which a call reads its request body and sends its response. HTTP/1 and HTTP/2
+//! both implement them.
 
 use std::task::{Context, Poll};
 
@@ -21,7 +22,8 @@ impl From<Error> for AbortReason {
     }
 }
 
-/// The body of a request, with flow control. A correct client sends at most one window of bytes beyond those that were passed to [`RequestBody::release`].
+/// The body of a request, with flow control. A correct client sends at most one window of bytes
+/// beyond those that were passed to [`RequestBody::release`].
 pub(super) trait RequestBody {
     /// Returns the next bytes, or `None` at the end.
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, AbortReason>>>;
@@ -29,7 +31,8 @@ pub(super) trait RequestBody {
     /// Returns true if it is known that no further bytes follow.
     fn is_end(&self) -> bool;
 
-    /// Returns `bytes` of flow-control window to the client, and allows it to send `ahead_bytes` in addition to its normal window.
+    /// Returns `bytes` of flow-control window to the client, and allows it to send `ahead_bytes` in
+    /// addition to its normal window.
     fn release(&mut self, bytes: usize, ahead_bytes: usize);
 }
 
@@ -37,7 +40,8 @@ pub(super) trait RequestBody {
 pub(super) trait HttpResponder: Sized {
     type Body: RequestBody;
 
-    /// Makes `poll_send` put each gRPC message in its own DATA frame. The default does nothing, because HTTP/1 carries no gRPC.
+    /// Makes `poll_send` put each gRPC message in its own DATA frame. The default does nothing,
+    /// because HTTP/1 carries no gRPC.
     fn frame_each_message(&mut self) {}
 
     /// Queues the response headers. If `is_end` is true, the response has no body and is complete.
@@ -46,13 +50,21 @@ pub(super) trait HttpResponder: Sized {
     /// Returns true if the client's flow-control window allows sending `bytes` now.
     fn has_window_for(&mut self, bytes: usize) -> bool;
 
-    /// Sends the start of `chunk` as the client's window allows, and advances `chunk` by at least one byte when it returns `Ready`. The caller must call it again until `chunk` is empty. HTTP/1 still sends the whole as one HTTP chunk.
-    fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), AbortReason>>;
+    /// Sends the start of `chunk` as the client's window allows, and advances `chunk` by at least
+    /// one byte when it returns `Ready`. The caller must call it again until `chunk` is empty.
+    /// HTTP/1 still sends the whole as one HTTP chunk.
+    fn poll_send(
+        &mut self,
+        chunk: &mut Bytes,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), AbortReason>>;
 
-    /// Ends the response with `last` and the trailers. `last` is queued without waiting for window, so it must be small.
+    /// Ends the response with `last` and the trailers. `last` is queued without waiting for window,
+    /// so it must be small.
     fn end(self, last: Bytes, trailers: Option<HeaderMap>) -> Result<(), AbortReason>;
 
-    /// Discards the queued bytes, and resets the stream or closes the connection, so that the client sees that the response is incomplete.
+    /// Discards the queued bytes, and resets the stream or closes the connection, so that the
+    /// client sees that the response is incomplete.
     fn abort(self);
 
     /// Returns true if the client has cancelled this request. Its connection may stay open.

@@ -1,4 +1,5 @@
-//! Serves the client connections of one executor: admits each new connection, detects its HTTP version, and drains all connections at shutdown.
+//! Serves the client connections of one executor: admits each new connection, detects its HTTP
+//! version, and drains all connections at shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -16,27 +17,32 @@ use tokio_util::sync::CancellationToken;
 use super::accept::{AcceptedConnection, IncomingConnections, LOG_INTERVAL};
 use super::backend::ServiceBackend;
 use super::connection::{ClientConnection, ConnectionEnd};
-use super::scheduler::ConnectionScheduler;
 use super::http1::Http1Transport;
 use super::http2::{CorkedSocket, Http2Transport};
 use super::observe::CallObserver;
-use super::port::{PortState, PortConfig, RemoteClient, ListenerServices};
+use super::port::{ListenerServices, PortConfig, PortState, RemoteClient};
+use super::scheduler::ConnectionScheduler;
 use super::slots::{ConnectionSlot, ConnectionSlots, ConnectionUsage};
 use crate::rpc::failure_log::FailureLogLimiter;
 use crate::rpc::stream::{MaybeTlsStream, origin_of};
 use crate::runtime;
 use crate::runtime::wait::{WakeSignal, current_waker, within};
-use crate::service::{FairBudget, ClientLimits};
+use crate::service::{ClientLimits, FairBudget};
 
-/// The maximum number of connections admitted before the task yields. With one at a time, the last of a thousand new connections would wait for a thousand rounds of the run queue.
+/// The maximum number of connections admitted before the task yields. With one at a time, the last
+/// of a thousand new connections would wait for a thousand rounds of the run queue.
 const ADMIT_BATCH_SIZE: usize = 32;
-/// The size of the buffer for a connection's first read. It is small because most clients never send more at once, and many connections are silent.
+/// The size of the buffer for a connection's first read. It is small because most clients never
+/// send more at once, and many connections are silent.
 const FIRST_READ_BYTES: usize = 4 << 10;
-/// The maximum time for which a connection stays open after a failed handshake, so that the client can read the reason.
+/// The maximum time for which a connection stays open after a failed handshake, so that the client
+/// can read the reason.
 const HANDSHAKE_LINGER: Duration = Duration::from_secs(1);
-/// The maximum time for which an ended HTTP/1 connection discards input. A client may finish sending a rejected request before it reads the response.
+/// The maximum time for which an ended HTTP/1 connection discards input. A client may finish
+/// sending a rejected request before it reads the response.
 const REQUEST_LINGER: Duration = Duration::from_secs(5);
-/// The TCP keepalive settings, as (idle time before the first probe, interval between probes). They detect a dead client machine without HTTP/2 pings.
+/// The TCP keepalive settings, as (idle time before the first probe, interval between probes). They
+/// detect a dead client machine without HTTP/2 pings.
 const TCP_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(5));
 
 /// The connections of one executor.
@@ -50,7 +56,8 @@ struct ExecutorConnections<B> {
     failure_log: RefCell<FailureLogLimiter>,
 }
 
-/// Serves `backend` on each incoming connection until the acceptor stops. Then drains the open calls for at most `limits.drain_ms`, and returns when the last connection is closed.
+/// Serves `backend` on each incoming connection until the acceptor stops. Then drains the open
+/// calls for at most `limits.drain_ms`, and returns when the last connection is closed.
 pub async fn serve<B: ServiceBackend>(
     IncomingConnections(mut incoming): IncomingConnections,
     backend: Rc<B>,
@@ -88,7 +95,9 @@ pub async fn serve<B: ServiceBackend>(
     let mut batch = Vec::new();
     while incoming.recv_many(&mut batch, ADMIT_BATCH_SIZE).await > 0 {
         batch.drain(..).for_each(|accepted| connections.admit(accepted));
-        // Yield after each batch, because `recv_many` is always ready during a flood of connections. It also lets evicted connections close their sockets before more are admitted.
+        // Yield after each batch, because `recv_many` is always ready during a flood of
+        // connections. It also lets evicted connections close their sockets before more are
+        // admitted.
         yield_now().await;
     }
 
@@ -100,7 +109,10 @@ pub async fn serve<B: ServiceBackend>(
 
 impl<B: ServiceBackend> ExecutorConnections<B> {
     /// Starts the task of a connection, or closes the connection if there are too many.
-    fn admit(self: &Rc<Self>, AcceptedConnection { socket, services, count_guard }: AcceptedConnection) {
+    fn admit(
+        self: &Rc<Self>,
+        AcceptedConnection { socket, services, count_guard }: AcceptedConnection,
+    ) {
         let socket = match socket.attach() {
             Ok(socket) => socket,
             Err(error) => {
@@ -125,7 +137,8 @@ impl<B: ServiceBackend> ExecutorConnections<B> {
             let task = current_waker().await;
             slot.task.replace(Some(task.clone()));
 
-            let stream = MaybeTlsStream::accepted(socket, services.scheme, this.port.config.tls.as_deref());
+            let stream =
+                MaybeTlsStream::accepted(socket, services.scheme, this.port.config.tls.as_deref());
             let end = {
                 let serving = pin!(serve_connection(stream, addr, services, &slot, &this.port));
                 this.scheduler.run(slot.origin, task, serving).await
@@ -134,9 +147,13 @@ impl<B: ServiceBackend> ExecutorConnections<B> {
             match end {
                 Ok(()) => {}
                 Err(end) if end.should_warn() => {
-                    this.warn(|| format!("the connection of {} was closed: {end}", client_label(addr)));
+                    this.warn(|| {
+                        format!("the connection of {} was closed: {end}", client_label(addr))
+                    });
                 }
-                Err(end) => tracing::debug!("the connection of {} ended: {end}", client_label(addr)),
+                Err(end) => {
+                    tracing::debug!("the connection of {} ended: {end}", client_label(addr))
+                }
             }
 
             drop(count_guard);
@@ -148,7 +165,8 @@ impl<B: ServiceBackend> ExecutorConnections<B> {
         .detach();
     }
 
-    /// Logs a warning about a failure that any client can cause. It is rate-limited, so that a client cannot fill the disk with log lines.
+    /// Logs a warning about a failure that any client can cause. It is rate-limited, so that a
+    /// client cannot fill the disk with log lines.
     fn warn(&self, message: impl FnOnce() -> String) {
         let mut failure_log = self.failure_log.borrow_mut();
         if failure_log.should_log("", Instant::now()) {
@@ -172,7 +190,8 @@ async fn serve_connection<B: ServiceBackend>(
     // The scheduler always polls this future with the same waker, so it is enough to fetch it once.
     let task = current_waker().await;
 
-    // While the server starts, leave the connection unread if its client is waiting for the HTTP/2 preface.
+    // While the server starts, leave the connection unread if its client is waiting for the HTTP/2
+    // preface.
     if services.grpc && port.config.startup_gate.is_holding() {
         let held = async {
             port.config.startup_gate.hold(stream.socket(), services.scheme).await;
@@ -182,14 +201,16 @@ async fn serve_connection<B: ServiceBackend>(
         slot.usage.update(|usage| ConnectionUsage { last_used: Instant::now(), ..usage });
     }
 
-    let (received, is_http1) = match run_handshake_step(read_first_bytes(&mut stream), slot, port).await {
-        Err(end @ ConnectionEnd::Handshake(_)) => {
-            // Keep the socket open briefly, so that the client can read the TLS alert that explains the failure.
-            linger(poll_fn(|cx| stream.poll_linger(cx)), HANDSHAKE_LINGER, slot, port).await;
-            return Err(end);
-        }
-        first => first?,
-    };
+    let (received, is_http1) =
+        match run_handshake_step(read_first_bytes(&mut stream), slot, port).await {
+            Err(end @ ConnectionEnd::Handshake(_)) => {
+                // Keep the socket open briefly, so that the client can read the TLS alert that
+                // explains the failure.
+                linger(poll_fn(|cx| stream.poll_linger(cx)), HANDSHAKE_LINGER, slot, port).await;
+                return Err(end);
+            }
+            first => first?,
+        };
 
     let remote = RemoteClient::new(addr, services, &stream, port.config.tls.as_deref());
     // Ignore errors: a Unix socket rejects TCP keepalive, and does not need it.
@@ -206,7 +227,8 @@ async fn serve_connection<B: ServiceBackend>(
 
     let socket =
         Rc::new(RefCell::new(CorkedSocket::new(stream, received, port.limits.max_streams)));
-    let handshake_result = run_handshake_step(Http2Transport::handshake(&socket, &port.limits), slot, port).await;
+    let handshake_result =
+        run_handshake_step(Http2Transport::handshake(&socket, &port.limits), slot, port).await;
     match handshake_result.map(|http2| ClientConnection::new(http2, port, slot, remote, task)) {
         Ok(mut connection) => poll_fn(|_| connection.poll()).await,
         Err(end @ ConnectionEnd::Handshake(_)) => {
@@ -218,7 +240,8 @@ async fn serve_connection<B: ServiceBackend>(
     }
 }
 
-/// Reads the client's first bytes, which also completes the TLS handshake, if any. Returns the bytes, and true if they begin an HTTP/1 request.
+/// Reads the client's first bytes, which also completes the TLS handshake, if any. Returns the
+/// bytes, and true if they begin an HTTP/1 request.
 async fn read_first_bytes(stream: &mut MaybeTlsStream) -> Result<(Vec<u8>, bool), ConnectionEnd> {
     const HTTP2: &[u8] = b"PRI ";
     let mut received = vec![0; FIRST_READ_BYTES];
@@ -228,7 +251,8 @@ async fn read_first_bytes(stream: &mut MaybeTlsStream) -> Result<(Vec<u8>, bool)
         match read.map_err(|error| (error.kind(), error)) {
             Ok(0) => return Err(ConnectionEnd::Socket(io::Error::from(ErrorKind::UnexpectedEof))),
             Ok(read) => len += read,
-            // A TCP health check or a cancelled connection attempt ends like this. It is not a failed handshake, so it causes no warning.
+            // A TCP health check or a cancelled connection attempt ends like this. It is not a
+            // failed handshake, so it causes no warning.
             Err((ErrorKind::BrokenPipe | ErrorKind::ConnectionReset, error)) => {
                 return Err(ConnectionEnd::Socket(error));
             }
@@ -241,14 +265,16 @@ async fn read_first_bytes(stream: &mut MaybeTlsStream) -> Result<(Vec<u8>, bool)
     Ok((received, is_http1))
 }
 
-/// Runs one step of a handshake, and fails if the handshake times out, the connection is evicted or the server drains. The future is boxed, so that the connection's task does not keep its memory afterwards.
+/// Runs one step of a handshake, and fails if the handshake times out, the connection is evicted or
+/// the server drains. The future is boxed, so that the connection's task does not keep its memory
+/// afterwards.
 fn run_handshake_step<B, T>(
     step: impl Future<Output = Result<T, ConnectionEnd>>,
     slot: &ConnectionSlot,
     port: &PortState<B>,
 ) -> impl Future<Output = Result<T, ConnectionEnd>> {
-    let remaining =
-        Duration::from_millis(ClientLimits::HANDSHAKE_MS).saturating_sub(slot.usage.get().last_used.elapsed());
+    let remaining = Duration::from_millis(ClientLimits::HANDSHAKE_MS)
+        .saturating_sub(slot.usage.get().last_used.elapsed());
     Box::pin(async move {
         let step = or(async { Err(interruption(slot, port).await) }, step);
         within(remaining, step).await.unwrap_or(Err(ConnectionEnd::HandshakeTimeout))
@@ -256,11 +282,17 @@ fn run_handshake_step<B, T>(
 }
 
 /// Waits for the client to close its end, for at most `limit`.
-async fn linger<B>(closed: impl Future<Output = ()>, limit: Duration, slot: &ConnectionSlot, port: &PortState<B>) {
+async fn linger<B>(
+    closed: impl Future<Output = ()>,
+    limit: Duration,
+    slot: &ConnectionSlot,
+    port: &PortState<B>,
+) {
     within(limit, or(closed, async { drop(interruption(slot, port).await) })).await;
 }
 
-/// Waits until the server starts to drain or the connection is evicted, and returns which of the two happened.
+/// Waits until the server starts to drain or the connection is evicted, and returns which of the
+/// two happened.
 async fn interruption<B>(slot: &ConnectionSlot, port: &PortState<B>) -> ConnectionEnd {
     let evicted = poll_fn(|_| match slot.is_evicted.get() {
         true => Poll::Ready(ConnectionEnd::Evicted),

@@ -1,4 +1,6 @@
-//! The server's side of client connections: gRPC, etcd's JSON gateway, `/kv/KEY`, the health pages and the web console. It implements no API method; the `service` module has the table of methods and their handlers.
+//! The server's side of client connections: gRPC, etcd's JSON gateway, `/kv/KEY`, the health pages
+//! and the web console. It implements no API method; the `service` module has the table of methods
+//! and their handlers.
 //!
 //! ```text
 //!   accept         hands each connection to an executor
@@ -14,9 +16,14 @@
 //!  grpc json raw   decode requests and encode responses         codec
 //! ```
 //!
-//! Every rule about security or overload is in `route`, `calls` or the modules that `calls` uses, so it holds for all codecs and both HTTP versions. [`ClientLimits`](crate::service::ClientLimits) has the figures, and `docs/gateway.md` describes the HTTP routes. Each connection checks for slow and dead clients periodically, by default every 5 s; that check is called a tick.
+//! Every rule about security or overload is in `route`, `calls` or the modules that `calls` uses,
+//! so it holds for all codecs and both HTTP versions.
+//! [`ClientLimits`](crate::service::ClientLimits) has the figures, and `docs/gateway.md` describes
+//! the HTTP routes. Each connection checks for slow and dead clients periodically, by default every
+//! 5 s; that check is called a tick.
 //!
-//! Deliberately not implemented: compressed responses, WebSocket, CORS, and a separate task per call.
+//! Deliberately not implemented: compressed responses, WebSocket, CORS, and a separate task per
+//! call.
 
 mod accept;
 mod backend;
@@ -25,39 +32,39 @@ mod browser;
 mod call;
 mod call_memory;
 mod calls;
+mod coalescing_waker;
 mod codec;
 mod connection;
 mod console;
 mod credential;
 mod exchange;
-mod scheduler;
 mod grpc;
 mod http1;
 mod http2;
 mod json;
 mod listen;
-mod startup_gate;
 mod observe;
-mod response_writer;
 mod port;
 mod raw;
 mod ready;
 mod reply;
+mod response_writer;
 mod route;
+mod scheduler;
 mod slots;
+mod startup_gate;
 mod streaming;
 mod timeout;
-mod coalescing_waker;
 
 /// The ALPN protocol names that the server offers in the TLS handshake. grpc-go requires `h2`.
 pub const ALPN: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
 pub use accept::{ClientAcceptor, IncomingConnections};
-pub use backend::{ServiceBackend, OutputRouter};
+pub use backend::{OutputRouter, ServiceBackend};
 pub use listen::serve;
-pub use startup_gate::{StartupGate, awaits_server_preface};
 pub use observe::{CallEnd, CallObserver};
-pub use port::{PortConfig, ListenerServices, SharedUsageCounters};
+pub use port::{ListenerServices, PortConfig, SharedUsageCounters};
+pub use startup_gate::{StartupGate, awaits_server_preface};
 
 #[cfg(test)]
 mod tests;

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
-use crate::service::{GrpcCode, Error, Method, Response, ClientIdentity};
+use crate::service::{ClientIdentity, Error, GrpcCode, Method, Response};
 
-/// Receives the events of connections and calls, to update the metrics. Each executor has one observer. Its methods run for every call, so they must be cheap.
+/// Receives the events of connections and calls, to update the metrics. Each executor has one
+/// observer. Its methods run for every call, so they must be cheap.
 pub trait CallObserver: 'static {
     /// Records that the number of open connections has changed by `change`.
     fn connections_changed(&self, change: i64);
@@ -25,7 +26,8 @@ pub trait CallObserver: 'static {
     /// Records that messages from the client arrived on a bidirectional stream.
     fn stream_received(&self, _method: Method, _messages: usize) {}
 
-    /// Records a response that is queued for sending, such as a message of a stream. It is not called for a unary gRPC response that is sent at once.
+    /// Records a response that is queued for sending, such as a message of a stream. It is not
+    /// called for a unary gRPC response that is sent at once.
     fn stream_responded(&self, _method: Method, _response: &Response) {}
 
     /// Records the result of a request for `/health`.
@@ -37,10 +39,12 @@ pub trait CallObserver: 'static {
     /// Records the error with which a call is about to end.
     fn call_failed(&self, _method: Method, _source: &ClientIdentity, _error: &Error) {}
 
-    /// Records that a call has ended: its response was passed to the HTTP layer, or its client cancelled it or disconnected. `duration` is the time since its request headers were read.
+    /// Records that a call has ended: its response was passed to the HTTP layer, or its client
+    /// cancelled it or disconnected. `duration` is the time since its request headers were read.
     fn call_ended(&self, method: Method, end: CallEnd, duration: Duration);
 
-    /// Records that a request was rejected because of its headers: its method, its encoding or a header is not supported, or a foreign web page sent it.
+    /// Records that a request was rejected because of its headers: its method, its encoding or a
+    /// header is not supported, or a foreign web page sent it.
     fn call_rejected(&self);
 
     /// Returns the metrics of the server in Prometheus' text format.

@@ -1,4 +1,5 @@
-//! The configuration and state that the client connections of an executor share, and the description of each connection's client.
+//! The configuration and state that the client connections of an executor share, and the
+//! description of each connection's client.
 
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
@@ -10,11 +11,11 @@ use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue};
 use tokio_util::sync::CancellationToken;
 
-use super::startup_gate::StartupGate;
 use super::observe::CallObserver;
+use super::startup_gate::StartupGate;
 use crate::rpc::stream::{ListenerScheme, MaybeTlsStream, origin_of};
 use crate::rpc::tls::TlsContext;
-use crate::service::{AccessLevel, FairBudget, JwtKeys, ClientLimits, ClientIdentity, UserAgent};
+use crate::service::{AccessLevel, ClientIdentity, ClientLimits, FairBudget, JwtKeys, UserAgent};
 use crate::types::UserNameHash;
 
 /// The settings that all listeners share.
@@ -34,7 +35,8 @@ pub struct PortConfig {
     pub startup_gate: StartupGate,
 }
 
-/// The connections and the memory in use on all executors together, by which the limits are enforced. Clones share the counters.
+/// The connections and the memory in use on all executors together, by which the limits are
+/// enforced. Clones share the counters.
 #[derive(Clone, Default)]
 pub struct SharedUsageCounters {
     pub(super) connections: Arc<AtomicUsize>,
@@ -73,15 +75,18 @@ pub(super) struct PortState<B> {
     pub(super) limits: ClientLimits,
     /// The budget for admitted large requests. See [`ClientLimits::request_bytes`].
     pub(super) request_bytes: FairBudget,
-    /// The budget for open calls, waiting requests and small unread responses. See [`ClientLimits::buffer_bytes`].
+    /// The budget for open calls, waiting requests and small unread responses. See
+    /// [`ClientLimits::buffer_bytes`].
     pub(super) buffer_bytes: FairBudget,
     /// The budget for the bytes that busy pipelines send ahead. See [`ClientLimits::window_bytes`].
     pub(super) window_bytes: FairBudget,
-    /// Counts the memory of requests that were admitted outside the request budget to resolve a stall behind a proxy. This budget has no limit of its own.
+    /// Counts the memory of requests that were admitted outside the request budget to resolve a
+    /// stall behind a proxy. This budget has no limit of its own.
     pub(super) borrowed_bytes: FairBudget,
     /// The number of incomplete requests on this executor's HTTP/2 connections.
     pub(super) incomplete_requests: Cell<usize>,
-    /// The number given to the newest connection. The budgets use these numbers to distinguish the connections of one client.
+    /// The number given to the newest connection. The budgets use these numbers to distinguish the
+    /// connections of one client.
     pub(super) last_connection_number: Cell<u64>,
     /// Cancelled when the server starts to drain.
     pub(super) drain: CancellationToken,
@@ -89,14 +94,16 @@ pub(super) struct PortState<B> {
 
 /// The client of one connection.
 pub(super) struct RemoteClient {
-    /// The address to whose budgets the client is charged. All addresses of an IPv6 /64 network count as one, and so do all Unix sockets.
+    /// The address to whose budgets the client is charged. All addresses of an IPv6 /64 network
+    /// count as one, and so do all Unix sockets.
     pub(super) origin: IpAddr,
     pub(super) services: ListenerServices,
     pub(super) access: AccessLevel,
     /// The hash of the common name in the client's certificate, if certificates identify users.
     pub(super) user: Option<UserNameHash>,
     pub(super) is_encrypted: bool,
-    /// The client's address, certificate name and user agent, for logs and metrics. The user agent is that of the most recent call.
+    /// The client's address, certificate name and user agent, for logs and metrics. The user agent
+    /// is that of the most recent call.
     pub(super) source: Arc<ClientIdentity>,
 }
 
@@ -109,7 +116,8 @@ impl RemoteClient {
         tls: Option<&TlsContext>,
     ) -> RemoteClient {
         let certificate = stream.certificate();
-        // A listener that accepts plaintext cannot require a certificate, so a client without one gets administrative access there.
+        // A listener that accepts plaintext cannot require a certificate, so a client without one
+        // gets administrative access there.
         let allows_anonymous = certificate.is_none() && services.scheme != ListenerScheme::Tls;
         let is_admin = allows_anonymous || tls.is_none_or(|tls| tls.is_admin(certificate));
 
@@ -132,7 +140,8 @@ impl RemoteClient {
         }
     }
 
-    /// Returns the client's identity for a call with these headers, after updating the user agent if it has changed.
+    /// Returns the client's identity for a call with these headers, after updating the user agent
+    /// if it has changed.
     pub(super) fn source(&mut self, headers: &HeaderMap) -> Arc<ClientIdentity> {
         let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         if !self.source.agent.matches_header(agent) {

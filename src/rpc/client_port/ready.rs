@@ -1,11 +1,13 @@
-//! Tracks which streams of a connection were woken and can make progress, so that the connection need not poll its idle watches.
+//! Tracks which streams of a connection were woken and can make progress, so that the connection
+//! need not poll its idle watches.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Wake, Waker};
 
-/// The queue of a connection's woken streams, oldest first. Only one thread uses it, but it has a lock because a waker must be `Sync`.
+/// The queue of a connection's woken streams, oldest first. Only one thread uses it, but it has a
+/// lock because a waker must be `Sync`.
 pub(super) struct ReadyStreams {
     connection: Waker,
     woken: Mutex<VecDeque<Arc<StreamWaker>>>,

@@ -6,7 +6,8 @@ use http::{HeaderValue, Response, StatusCode};
 
 use crate::service::GrpcCode;
 
-/// The maximum length of an error message. Messages are truncated because they may quote the request.
+/// The maximum length of an error message. Messages are truncated because they may quote the
+/// request.
 const MAX_ERROR_BYTES: usize = 1 << 10;
 
 pub(super) const JSON: &str = "application/json";
@@ -14,7 +15,8 @@ pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of Prometheus' text format.
 pub(super) const METRICS: &str = "text/plain; version=0.0.4";
 
-/// Returns the status and headers of a response. Without `len_bytes`, HTTP/1.1 sends the body with chunked encoding.
+/// Returns the status and headers of a response. Without `len_bytes`, HTTP/1.1 sends the body with
+/// chunked encoding.
 pub(super) fn head(
     status: StatusCode,
     content_type: &'static str,

@@ -7,9 +7,10 @@ use bytes::Bytes;
 
 use super::codec::ResponseEncoder;
 use super::exchange::{AbortReason, HttpResponder};
-use crate::service::{Response, ErrorStatus};
+use crate::service::{ErrorStatus, Response};
 
-/// Encodes and sends the response of one call, subject to flow control, and measures how long the client has stalled.
+/// Encodes and sends the response of one call, subject to flow control, and measures how long the
+/// client has stalled.
 pub(super) struct ResponseWriter<R> {
     pub(super) responder: R,
     encoder: ResponseEncoder,
@@ -30,10 +31,18 @@ impl<R: HttpResponder> ResponseWriter<R> {
         }
 
         let pending_chunks = VecDeque::new();
-        ResponseWriter { responder, encoder, has_sent_head: false, pending_chunks, sent_bytes: 0, unread_ms: 0 }
+        ResponseWriter {
+            responder,
+            encoder,
+            has_sent_head: false,
+            pending_chunks,
+            sent_bytes: 0,
+            unread_ms: 0,
+        }
     }
 
-    /// Encodes `response`, if any, and sends as much as the client's window allows. Returns `Ready` when nothing is left to send. `is_last` is true if no other response follows.
+    /// Encodes `response`, if any, and sends as much as the client's window allows. Returns `Ready`
+    /// when nothing is left to send. `is_last` is true if no other response follows.
     pub(super) fn poll_send(
         &mut self,
         response: Option<Response>,
@@ -49,12 +58,14 @@ impl<R: HttpResponder> ResponseWriter<R> {
                 self.encoder.fill(&mut self.pending_chunks);
             }
 
-            // Without trailers, the headers carry the status, so they wait for the first bytes or the end of the response.
+            // Without trailers, the headers carry the status, so they wait for the first bytes or
+            // the end of the response.
             if !self.has_sent_head
                 && (self.encoder.has_trailers() || is_last || !self.pending_chunks.is_empty())
             {
                 let is_whole = is_last && self.encoder.is_empty();
-                let content_length = is_whole.then(|| self.pending_chunks.iter().map(Bytes::len).sum());
+                let content_length =
+                    is_whole.then(|| self.pending_chunks.iter().map(Bytes::len).sum());
                 self.responder.begin(self.encoder.head(content_length), false)?;
                 self.has_sent_head = true;
             }
@@ -72,16 +83,20 @@ impl<R: HttpResponder> ResponseWriter<R> {
         }
     }
 
-    /// Returns the time in milliseconds for which chunks have been pending without any byte being sent. Call it every `tick_ms`.
+    /// Returns the time in milliseconds for which chunks have been pending without any byte being
+    /// sent. Call it every `tick_ms`.
     pub(super) fn tick(&mut self, tick_ms: u64) -> u64 {
-        let has_progressed = std::mem::take(&mut self.sent_bytes) > 0 || self.pending_chunks.is_empty();
+        let has_progressed =
+            std::mem::take(&mut self.sent_bytes) > 0 || self.pending_chunks.is_empty();
         self.unread_ms = if has_progressed { 0 } else { self.unread_ms + tick_ms };
         self.unread_ms
     }
 
-    /// Ends a response whose headers are sent, and reports `failure` or success. Discards the pending chunks. Aborts the response if its format cannot report the failure.
+    /// Ends a response whose headers are sent, and reports `failure` or success. Discards the
+    /// pending chunks. Aborts the response if its format cannot report the failure.
     pub(super) fn finish(self, failure: Option<&ErrorStatus>) -> Result<(), AbortReason> {
-        let Some((last, trailers)) = self.encoder.tail(failure, !self.pending_chunks.is_empty()) else {
+        let Some((last, trailers)) = self.encoder.tail(failure, !self.pending_chunks.is_empty())
+        else {
             self.responder.abort();
             return Ok(());
         };

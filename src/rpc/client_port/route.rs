@@ -1,4 +1,5 @@
-//! Routes a request by its path and headers: selects the API method or page, parses the call's options, and rejects unsupported or cross-origin requests.
+//! Routes a request by its path and headers: selects the API method or page, parses the call's
+//! options, and rejects unsupported or cross-origin requests.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use http::{HeaderMap, HeaderValue, Method as Verb, Response, StatusCode, Version
 use super::browser::{has_allowed_host, hides_origin, is_browser, is_cross_origin, may_be_script};
 use super::codec::{BodyCodec, RequestDecoder, ResponseEncoder};
 use super::credential::CredentialReader;
-use super::grpc::{GrpcDialect, GrpcDecoder, GrpcMetadata};
+use super::grpc::{GrpcDecoder, GrpcDialect, GrpcMetadata};
 use super::json::{JsonDecoder, JsonEncoder};
 use super::port::{PortConfig, RemoteClient};
 use super::raw::{self, RawDecoder, RawEncoder};
@@ -19,7 +20,8 @@ use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
 use super::{console, grpc, json};
 use crate::service::{
-    ApiFamily, GrpcCode, CallerCredential, Error, KeyCall, ClientLimits, Method, HealthPage, ClientIdentity, TxnLimits,
+    ApiFamily, CallerCredential, ClientIdentity, ClientLimits, Error, GrpcCode, HealthPage,
+    KeyCall, Method, TxnLimits,
 };
 use crate::types::StoreFormat;
 
@@ -29,7 +31,8 @@ pub(super) enum RequestRoute {
     /// A health or version page, such as `/readyz`.
     Page(Box<HealthPage>),
     Metrics,
-    /// A fixed response, such as a file of the console. It needs no memory budget and no call to the service.
+    /// A fixed response, such as a file of the console. It needs no memory budget and no call to
+    /// the service.
     Static(Box<Response<Bytes>>),
     /// An error response for a request that is rejected because of its path or headers.
     Rejected(Box<Response<Bytes>>),
@@ -67,21 +70,34 @@ impl CallOptions {
             (BodyCodec::Grpc { is_gzip }, _) => {
                 RequestDecoder::Grpc(GrpcDecoder::new(self.method, limits, is_gzip))
             }
-            (_, Some(call)) => RequestDecoder::Raw(Box::new(RawDecoder::new(call, limits, headers))),
-            (_, None) => RequestDecoder::Json(Box::new(JsonDecoder::new(self.method, limits, headers))),
+            (_, Some(call)) => {
+                RequestDecoder::Raw(Box::new(RawDecoder::new(call, limits, headers)))
+            }
+            (_, None) => {
+                RequestDecoder::Json(Box::new(JsonDecoder::new(self.method, limits, headers)))
+            }
         }
     }
 
-    pub(super) fn encoder(&self, source: &ClientIdentity, limits: &ClientLimits) -> ResponseEncoder {
+    pub(super) fn encoder(
+        &self,
+        source: &ClientIdentity,
+        limits: &ClientLimits,
+    ) -> ResponseEncoder {
         match (self.codec, self.key_call.clone()) {
-            (BodyCodec::Grpc { .. }, _) => ResponseEncoder::Grpc(GrpcDialect::of(self.method.row().api, source)),
+            (BodyCodec::Grpc { .. }, _) => {
+                ResponseEncoder::Grpc(GrpcDialect::of(self.method.row().api, source))
+            }
             (_, Some(call)) => ResponseEncoder::Raw(Box::new(RawEncoder::new(call))),
-            (_, None) => ResponseEncoder::Json(Box::new(JsonEncoder::new(self.method, limits.event_bytes))),
+            (_, None) => {
+                ResponseEncoder::Json(Box::new(JsonEncoder::new(self.method, limits.event_bytes)))
+            }
         }
     }
 }
 
-/// Returns the route of a request. gRPC's `te: trailers` header is not required, because some proxies strip it.
+/// Returns the route of a request. gRPC's `te: trailers` header is not required, because some
+/// proxies strip it.
 pub(super) fn route(
     head: &Parts,
     remote: &RemoteClient,
@@ -148,9 +164,11 @@ fn grpc_options(
     })
 }
 
-/// Returns the newest store format that the client can read in a mökv backup, according to its headers. Returns `None` if the client wants etcd's snapshot format.
+/// Returns the newest store format that the client can read in a mökv backup, according to its
+/// headers. Returns `None` if the client wants etcd's snapshot format.
 fn backup_format(headers: &HeaderMap) -> Result<Option<StoreFormat>, Error> {
-    // Do not raise the default when a format is added: a client that states no format cannot read newer ones.
+    // Do not raise the default when a format is added: a client that states no format cannot read
+    // newer ones.
     const DEFAULT: StoreFormat = StoreFormat(4);
     const OLDEST: StoreFormat = StoreFormat(3);
 
@@ -164,7 +182,8 @@ fn backup_format(headers: &HeaderMap) -> Result<Option<StoreFormat>, Error> {
     })
 }
 
-/// Returns the route of a request that is not gRPC: the console, `/kv/KEY`, the JSON gateway, a health page or the metrics.
+/// Returns the route of a request that is not gRPC: the console, `/kv/KEY`, the JSON gateway, a
+/// health page or the metrics.
 #[cold]
 fn route_http(
     head: &Parts,
@@ -205,7 +224,8 @@ fn route_http(
         let message = "the only supported Transfer-Encoding is chunked; send the body as it is";
         reject(StatusCode::NOT_IMPLEMENTED, GrpcCode::Unimplemented, message)
     } else if *verb == Verb::OPTIONS {
-        // Load balancers use OPTIONS as a health check. The response has no CORS headers, so it permits no other origin.
+        // Load balancers use OPTIONS as a health check. The response has no CORS headers, so it
+        // permits no other origin.
         return RequestRoute::Static(Box::new(reply::with_body(StatusCode::OK, TEXT, "")));
     } else if let Some(key) = key {
         match parse_key_call(key, head, credentials) {
@@ -242,7 +262,8 @@ fn has_unknown_coding(headers: &HeaderMap) -> bool {
     let changes_body =
         |coding: &&[u8]| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity");
 
-    // One of the codings is always `chunked`, because hyper rejects a request whose last coding is not.
+    // One of the codings is always `chunked`, because hyper rejects a request whose last coding is
+    // not.
     codings.map(<[u8]>::trim_ascii).filter(changes_body).count() > 1
 }
 
@@ -268,7 +289,8 @@ fn parse_key_call(
     let credential = credentials.read_http(&head.headers);
     let mut options = http_options(call.method(), &head.headers, credential)?;
 
-    // A wait must fail without a leader, because a member that is cut off from the cluster would miss every change.
+    // A wait must fail without a leader, because a member that is cut off from the cluster would
+    // miss every change.
     options.requires_leader |= options.method == Method::WaitKeys;
     Ok(Some(CallOptions { codec: BodyCodec::Raw, key_call: Some(Rc::new(call)), ..options }))
 }
@@ -284,8 +306,11 @@ fn http_options(
         key_call: None,
         is_pipelined: false,
         // In etcd's gateway, zero means no deadline.
-        timeout: timeout_from_header(headers.get("grpc-timeout"))?.filter(|duration| !duration.is_zero()),
-        requires_leader: headers.get("grpc-metadata-hasleader").is_some_and(|value| value == "true"),
+        timeout: timeout_from_header(headers.get("grpc-timeout"))?
+            .filter(|duration| !duration.is_zero()),
+        requires_leader: headers
+            .get("grpc-metadata-hasleader")
+            .is_some_and(|value| value == "true"),
         credential,
         backup_format: backup_format(headers)?,
     })
@@ -305,7 +330,8 @@ mod tests {
 
     const GRPC: (&str, &str) = ("content-type", "application/grpc");
 
-    /// Routes an HTTP/2 request. Returns the call's options, or the HTTP status and the gRPC status with which it is rejected.
+    /// Routes an HTTP/2 request. Returns the call's options, or the HTTP status and the gRPC status
+    /// with which it is rejected.
     fn options(
         target: &str,
         headers: &[(&str, &str)],

@@ -1,4 +1,5 @@
-//! Limits the number of client connections of all executors together. At the limit, a new connection evicts another connection of the same executor, or is rejected.
+//! Limits the number of client connections of all executors together. At the limit, a new
+//! connection evicts another connection of the same executor, or is rejected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use crate::service::ClientLimits;
 
-/// The number of connections that an eviction examines in each of two samples: the newest connections, which include the unfinished handshakes, and a rotating sample of all. Examining every connection would let a flood of connections occupy the executor.
+/// The number of connections that an eviction examines in each of two samples: the newest
+/// connections, which include the unfinished handshakes, and a rotating sample of all. Examining
+/// every connection would let a flood of connections occupy the executor.
 const SAMPLE_SIZE: usize = 512;
 
 /// The slots of one executor's connections that are open and not evicted.
@@ -20,7 +23,8 @@ pub(super) struct ConnectionSlots {
     open: BTreeMap<u64, Rc<ConnectionSlot>>,
     /// The number of such connections on all executors together.
     total_open: Arc<AtomicUsize>,
-    /// The number of connections of each client address on this executor. Addresses without any are absent.
+    /// The number of connections of each client address on this executor. Addresses without any are
+    /// absent.
     count_by_client: BTreeMap<IpAddr, usize>,
     next_number: u64,
     /// The connection number at which the next rotating sample begins.
@@ -35,18 +39,22 @@ pub(super) struct ConnectionSlot {
     pub(super) usage: Cell<ConnectionUsage>,
     /// True if the connection must close, because a new connection has taken its slot.
     pub(super) is_evicted: Cell<bool>,
-    /// The waker of the connection's task. It bypasses the fair queue, so that an evicted connection frees its file descriptor at once.
+    /// The waker of the connection's task. It bypasses the fair queue, so that an evicted
+    /// connection frees its file descriptor at once.
     pub(super) task: RefCell<Option<Waker>>,
 }
 
-/// How actively a connection is used. Connections are evicted in ascending order of this value, so the order of the fields matters.
+/// How actively a connection is used. Connections are evicted in ascending order of this value, so
+/// the order of the fields matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConnectionUsage {
-    /// True once the TLS and HTTP/2 handshakes are finished, or the headers of the first HTTP/1 request have arrived.
+    /// True once the TLS and HTTP/2 handshakes are finished, or the headers of the first HTTP/1
+    /// request have arrived.
     pub(super) is_established: bool,
     /// True if the connection has an open call.
     pub(super) is_busy: bool,
-    /// The time of the last response, or the time at which the connection was accepted if there was none.
+    /// The time of the last response, or the time at which the connection was accepted if there was
+    /// none.
     pub(super) last_used: Instant,
 }
 
@@ -63,7 +71,8 @@ impl ConnectionSlots {
         now: Instant,
     ) -> Option<Rc<ConnectionSlot>> {
         let is_full = self.total_open.fetch_add(1, Ordering::Relaxed) >= limits.max_connections;
-        // An executor without connections has none to evict. It exceeds the limit instead, or it could never serve a client.
+        // An executor without connections has none to evict. It exceeds the limit instead, or it
+        // could never serve a client.
         if is_full && !self.open.is_empty() {
             let min_idle = Duration::from_millis(limits.min_idle_ms);
             let Some(evicted) = self.choose_victim(origin, min_idle, now) else {
@@ -80,7 +89,11 @@ impl ConnectionSlots {
         let slot = Rc::new(ConnectionSlot {
             number: self.next_number,
             origin,
-            usage: Cell::new(ConnectionUsage { is_established: false, is_busy: false, last_used: now }),
+            usage: Cell::new(ConnectionUsage {
+                is_established: false,
+                is_busy: false,
+                last_used: now,
+            }),
             is_evicted: Cell::new(false),
             task: RefCell::new(None),
         });
@@ -105,19 +118,32 @@ impl ConnectionSlots {
         self.count_by_client.get(&origin).copied().unwrap_or(0)
     }
 
-    /// Chooses the connection to evict for a new connection of `requester`, or returns `None` if none may be evicted.
+    /// Chooses the connection to evict for a new connection of `requester`, or returns `None` if
+    /// none may be evicted.
     ///
-    /// Prefers an unfinished handshake, then a connection of the client with the most connections, then an idle connection. If `requester` itself has the most connections, it can evict only an idle connection of its own.
-    fn choose_victim(&mut self, requester: IpAddr, min_idle: Duration, now: Instant) -> Option<Rc<ConnectionSlot>> {
+    /// Prefers an unfinished handshake, then a connection of the client with the most connections,
+    /// then an idle connection. If `requester` itself has the most connections, it can evict only
+    /// an idle connection of its own.
+    fn choose_victim(
+        &mut self,
+        requester: IpAddr,
+        min_idle: Duration,
+        now: Instant,
+    ) -> Option<Rc<ConnectionSlot>> {
         let rotating =
             self.open.range(self.sample_from..).chain(self.open.range(..self.sample_from));
         let rotating = rotating.map(|(_, slot)| slot).take(SAMPLE_SIZE);
         self.sample_from = rotating.clone().last()?.number + 1;
         let sample = self.open.values().rev().take(SAMPLE_SIZE).chain(rotating);
 
-        // The client with the most connections loses one only if it has at least two more than the requester.
-        let top_client = sample.clone().map(|slot| slot.origin).max_by_key(|origin| self.connection_count(*origin));
-        let top_client = top_client.filter(|origin| self.connection_count(*origin) > self.connection_count(requester) + 1);
+        // The client with the most connections loses one only if it has at least two more than the
+        // requester.
+        let top_client = sample
+            .clone()
+            .map(|slot| slot.origin)
+            .max_by_key(|origin| self.connection_count(*origin));
+        let top_client = top_client
+            .filter(|origin| self.connection_count(*origin) > self.connection_count(requester) + 1);
         let prefers_own = top_client.is_none() && self.connection_count(requester) > 0;
 
         // Protected connections sort last, and are evicted only if they are idle.
@@ -144,7 +170,8 @@ mod tests {
         let total_open = Arc::default();
         let client = [127, 0, 0, 1].into();
         let now = Instant::now();
-        let [mut first, mut second] = [(); 2].map(|()| ConnectionSlots::new(Arc::clone(&total_open)));
+        let [mut first, mut second] =
+            [(); 2].map(|()| ConnectionSlots::new(Arc::clone(&total_open)));
         let fill = |slots: &mut ConnectionSlots| {
             std::iter::from_fn(|| slots.admit(client, &limits, now)).collect::<Vec<_>>()
         };

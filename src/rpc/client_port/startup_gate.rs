@@ -1,8 +1,13 @@
-//! The startup gate: leaves the connections of gRPC clients unread from the start of the server until a leader is first known.
+//! The startup gate: leaves the connections of gRPC clients unread from the start of the server
+//! until a leader is first known.
 //!
-//! Most gRPC libraries send no call before they receive the server's HTTP/2 preface, and meanwhile wait or use other servers. A starting etcd sends no preface, and programs rely on that: they give up after a few rejected calls, or break when a new connection closes at once. A client that sends a request without waiting gets its response, which `mokv status` and health probes need.
+//! Most gRPC libraries send no call before they receive the server's HTTP/2 preface, and meanwhile
+//! wait or use other servers. A starting etcd sends no preface, and programs rely on that: they
+//! give up after a few rejected calls, or break when a new connection closes at once. A client that
+//! sends a request without waiting gets its response, which `mokv status` and health probes need.
 //!
-//! The gate only peeks at a held connection and consumes no bytes. The connection therefore survives when a restored server re-executes itself to join its cluster.
+//! The gate only peeks at a held connection and consumes no bytes. The connection therefore
+//! survives when a restored server re-executes itself to join its cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,22 +20,28 @@ use tokio_util::sync::CancellationToken;
 
 use crate::rpc::stream::{ListenerScheme, TLS_HANDSHAKE};
 use crate::runtime::inherited::InheritableSocket;
-use crate::runtime::{StreamSocket, AsyncTimer};
+use crate::runtime::{AsyncTimer, StreamSocket};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The type of the frame that begins an HTTP/2 request.
 const HEADERS: u8 = 1;
 /// The maximum number of bytes that the gate peeks at. A client that sends more is served at once.
 const PEEK_BYTES: usize = 4 << 10;
-/// The initial and the maximum delay between two peeks at a held connection. Polling is needed because peeked bytes stay unread, so the kernel's readiness does not always signal new bytes.
+/// The initial and the maximum delay between two peeks at a held connection. Polling is needed
+/// because peeked bytes stay unread, so the kernel's readiness does not always signal new bytes.
 const PEEK_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(1));
 
-/// The extensions in every TLS ClientHello from rustls: `status_request`, `supported_groups`, `signature_algorithms`, ALPN, `extended_master_secret` and `supported_versions`.
+/// The extensions in every TLS ClientHello from rustls: `status_request`, `supported_groups`,
+/// `signature_algorithms`, ALPN, `extended_master_secret` and `supported_versions`.
 const RUSTLS_ALWAYS: [u16; 6] = [5, 10, 13, 16, 23, 43];
-/// The extensions that rustls sends depending on the server's name, a resumed session, the verifier or the crypto provider: `server_name`, `ec_point_formats`, `server_certificate_type`, `compress_certificate`, `session_ticket`, `pre_shared_key`, `psk_key_exchange_modes`, `certificate_authorities` and `key_share`.
+/// The extensions that rustls sends depending on the server's name, a resumed session, the verifier
+/// or the crypto provider: `server_name`, `ec_point_formats`, `server_certificate_type`,
+/// `compress_certificate`, `session_ticket`, `pre_shared_key`, `psk_key_exchange_modes`,
+/// `certificate_authorities` and `key_share`.
 const RUSTLS_OPTIONAL: [u16; 9] = [0, 11, 20, 27, 35, 41, 45, 47, 51];
 
-/// Holds the connections of gRPC clients while the server is starting. Clones share the state, also between threads. The default gate is open, and holds no connection.
+/// Holds the connections of gRPC clients while the server is starting. Clones share the state, also
+/// between threads. The default gate is open, and holds no connection.
 #[derive(Clone, Debug, Default)]
 pub struct StartupGate {
     is_holding: Arc<AtomicBool>,
@@ -75,13 +86,18 @@ impl StartupGate {
     }
 }
 
-/// Returns true if a client that has sent these bytes may be waiting for the server's HTTP/2 preface before it sends a request.
+/// Returns true if a client that has sent these bytes may be waiting for the server's HTTP/2
+/// preface before it sends a request.
 #[must_use]
 pub fn awaits_server_preface(first_bytes: &[u8], scheme: ListenerScheme) -> bool {
     match first_bytes {
-        [TLS_HANDSHAKE, ..] => scheme != ListenerScheme::Plaintext && is_grpc_client_hello(first_bytes),
+        [TLS_HANDSHAKE, ..] => {
+            scheme != ListenerScheme::Plaintext && is_grpc_client_hello(first_bytes)
+        }
         _ if scheme == ListenerScheme::Tls => false,
-        _ => first_bytes.strip_prefix(PREFACE).map_or(PREFACE.starts_with(first_bytes), |frames| !has_request(frames)),
+        _ => first_bytes
+            .strip_prefix(PREFACE)
+            .map_or(PREFACE.starts_with(first_bytes), |frames| !has_request(frames)),
     }
 }
 
@@ -97,24 +113,34 @@ fn has_request(mut frames: &[u8]) -> bool {
     false
 }
 
-/// Returns true if the bytes are the TLS ClientHello of a gRPC library that waits for the server's preface, or a ClientHello that is still incomplete.
+/// Returns true if the bytes are the TLS ClientHello of a gRPC library that waits for the server's
+/// preface, or a ClientHello that is still incomplete.
 ///
-/// Such a library offers only `h2` in ALPN, whereas browsers and health probes also offer HTTP/1.1. Clients built on tonic, such as mökv's own, also offer only `h2`, but do not wait for the preface, so they are excluded.
+/// Such a library offers only `h2` in ALPN, whereas browsers and health probes also offer HTTP/1.1.
+/// Clients built on tonic, such as mökv's own, also offer only `h2`, but do not wait for the
+/// preface, so they are excluded.
 fn is_grpc_client_hello(first_bytes: &[u8]) -> bool {
     let mut acceptor = Acceptor::default();
-    let accepted = match acceptor.read_tls(&mut &*first_bytes).ok().and_then(|_| acceptor.accept().ok()) {
-        Some(Some(accepted)) => accepted,
-        incomplete => return incomplete.is_some(),
-    };
+    let accepted =
+        match acceptor.read_tls(&mut &*first_bytes).ok().and_then(|_| acceptor.accept().ok()) {
+            Some(Some(accepted)) => accepted,
+            incomplete => return incomplete.is_some(),
+        };
     let hello = accepted.client_hello();
-    let offers = |name: &[u8]| hello.alpn().is_some_and(|mut all| all.any(|protocol| protocol == name));
+    let offers =
+        |name: &[u8]| hello.alpn().is_some_and(|mut all| all.any(|protocol| protocol == name));
 
-    offers(b"h2") && !offers(b"http/1.1") && !is_tonic_client_hello(first_bytes, hello.cipher_suites())
+    offers(b"h2")
+        && !offers(b"http/1.1")
+        && !is_tonic_client_hello(first_bytes, hello.cipher_suites())
 }
 
 /// Returns true if the TLS ClientHello was written by rustls with tonic's settings.
 ///
-/// tonic does not let a client add a marker to its ClientHello, and the list of cipher suites cannot identify a library, since users configure it. So this checks what is hard-coded in rustls: the set of extensions, and the signalling cipher suite that it adds when it offers TLS 1.2. OpenSSL, BoringSSL, Go and Java each send extensions that rustls does not implement.
+/// tonic does not let a client add a marker to its ClientHello, and the list of cipher suites
+/// cannot identify a library, since users configure it. So this checks what is hard-coded in
+/// rustls: the set of extensions, and the signalling cipher suite that it adds when it offers TLS
+/// 1.2. OpenSSL, BoringSSL, Go and Java each send extensions that rustls does not implement.
 fn is_tonic_client_hello(record: &[u8], suites: &[CipherSuite]) -> bool {
     let Some(sent) = extensions(record) else { return false };
 
@@ -123,9 +149,11 @@ fn is_tonic_client_hello(record: &[u8], suites: &[CipherSuite]) -> bool {
         && sent.iter().all(|kind| RUSTLS_ALWAYS.contains(kind) || RUSTLS_OPTIONAL.contains(kind))
 }
 
-/// Returns the extension types of a ClientHello (RFC 8446, section 4.1.2), or `None` if it is not complete within one TLS record.
+/// Returns the extension types of a ClientHello (RFC 8446, section 4.1.2), or `None` if it is not
+/// complete within one TLS record.
 fn extensions(record: &[u8]) -> Option<Vec<u16>> {
-    // Skip the record header (5 bytes), the handshake header (4), the version (2) and the random bytes (32).
+    // Skip the record header (5 bytes), the handshake header (4), the version (2) and the random
+    // bytes (32).
     let rest = record.get(5 + 4 + 2 + 32..)?;
     let (_session_id, rest) = split_vector::<1>(rest)?;
     let (_suites, rest) = split_vector::<2>(rest)?;
@@ -140,7 +168,8 @@ fn extensions(record: &[u8]) -> Option<Vec<u16>> {
     Some(kinds)
 }
 
-/// Splits `bytes` into a field that is prefixed with its big-endian length in `N` bytes, and the bytes after that field.
+/// Splits `bytes` into a field that is prefixed with its big-endian length in `N` bytes, and the
+/// bytes after that field.
 fn split_vector<const N: usize>(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (prefix, rest) = bytes.split_first_chunk::<N>()?;
     let len = prefix.iter().fold(0, |len, byte| (len << 8) | usize::from(*byte));
@@ -159,7 +188,8 @@ mod tests {
 
     const SETTINGS: &[u8] = b"\0\0\x06\x04\0\0\0\0\0\0\x04\0\x01\0\0";
     const REQUEST: &[u8] = b"\0\0\x01\x01\x04\0\0\0\x01\x82";
-    /// A ClientHello from Debian's grpcio 1.51 on OpenSSL 3.0. rustls supports all its cipher suites, and sends the same signalling suite.
+    /// A ClientHello from Debian's grpcio 1.51 on OpenSSL 3.0. rustls supports all its cipher
+    /// suites, and sends the same signalling suite.
     const OPENSSL_HELLO: &str = "\
         FgMBARsBAAEXAwMn2hV4ue0DRcRyRXrod0TRGY8XL6deXLHHXs1VuNfRdCDDYRlSj1Gvl2zt2bR94NmN\
         wzlOLVHawQsVV63C+wM5bwAQEwITAxMBwCvALMAvwDAA/wEAAL4AAAAOAAwAAAkxMjcuMC4wLjEACwAE\
@@ -167,7 +197,8 @@ mod tests {
         CAkICggLCAQIBQgGBAEFAQYBACsABQQDBAMDAC0AAgEBADMARwBFABcAQQQy04fGX9n0Jy+HrVqCS546\
         ZQp+PiA/Ie7Q7U7kBwu2iu3baJCJ7FVrChKEj7k7392Zn9JLTOdjKzlxQikWXzDy";
 
-    /// Returns a ClientHello from rustls. With only TLS 1.3 in `versions`, it has no signalling cipher suite, like a ClientHello from Go.
+    /// Returns a ClientHello from rustls. With only TLS 1.3 in `versions`, it has no signalling
+    /// cipher suite, like a ClientHello from Go.
     fn hello(
         protocols: &[&str],
         versions: &[&'static rustls::SupportedProtocolVersion],
@@ -198,7 +229,11 @@ mod tests {
         let sent = [PREFACE, SETTINGS, REQUEST].concat();
         let request_at = PREFACE.len() + SETTINGS.len() + 9;
         for len in 1..=sent.len() {
-            assert_eq!(awaits_server_preface(&sent[..len], ListenerScheme::Either), len < request_at, "{len}");
+            assert_eq!(
+                awaits_server_preface(&sent[..len], ListenerScheme::Either),
+                len < request_at,
+                "{len}"
+            );
         }
         assert!(!awaits_server_preface(b"GET /readyz HTTP/1.1\r\n", ListenerScheme::Plaintext));
         assert!(!awaits_server_preface(b"POST", ListenerScheme::Plaintext));
@@ -234,7 +269,10 @@ mod tests {
                 let provider =
                     CryptoProvider { cipher_suites: cipher_suites.clone(), ..default_provider() };
                 let hello = hello_with(provider, host, &["h2"], rustls::DEFAULT_VERSIONS);
-                assert!(!awaits_server_preface(&hello, ListenerScheme::Tls), "{host} {cipher_suites:?}");
+                assert!(
+                    !awaits_server_preface(&hello, ListenerScheme::Tls),
+                    "{host} {cipher_suites:?}"
+                );
             }
         }
     }

@@ -1,18 +1,24 @@
-//! Drives a response that cannot be sent at once: a stream, a large message, or a response to a slow client.
+//! Drives a response that cannot be sent at once: a stream, a large message, or a response to a
+//! slow client.
 //!
-//! The service gets credit for the next response only after the previous one has fit into the client's flow-control window. So the server holds only one response for a slow client, and the handler that produces them waits.
+//! The service gets credit for the next response only after the previous one has fit into the
+//! client's flow-control window. So the server holds only one response for a slow client, and the
+//! handler that produces them waits.
 
 use std::task::{Context, Poll, ready};
 
 use super::body::{BodyReader, RequestBudgets};
 use super::exchange::{AbortReason, HttpResponder};
 use super::response_writer::ResponseWriter;
-use crate::service::{CallInput, Method, BudgetPermit, Response};
+use crate::service::{BudgetPermit, CallInput, Method, Response};
 
-/// The state of a response that is sent in several steps, and of the request stream if the call is bidirectional.
+/// The state of a response that is sent in several steps, and of the request stream if the call is
+/// bidirectional.
 pub(super) struct StreamingResponse<R: HttpResponder> {
     pub(super) writer: ResponseWriter<R>,
-    /// True while the response headers wait for the first output of the service. A stream that the service rejects thus ends with a single HEADERS frame, as on etcd. Erlang's `eetcd` notices no other form of rejection.
+    /// True while the response headers wait for the first output of the service. A stream that the
+    /// service rejects thus ends with a single HEADERS frame, as on etcd. Erlang's `eetcd` notices
+    /// no other form of rejection.
     pub(super) is_head_deferred: bool,
     /// The next response. It is encoded only when the socket's send buffer has space.
     pub(super) response: Option<Response>,
@@ -51,12 +57,14 @@ impl<R: HttpResponder> StreamingResponse<R> {
             } else if let Poll::Ready(messages) = requests.poll_messages(budgets, cx)? {
                 self.service_wants_messages = false;
                 let mut decoded = Vec::with_capacity(messages.len());
-                let result = messages
-                    .into_iter()
-                    .try_for_each(|message| method.decode(message, budgets.txn).map(|request| decoded.push(request)));
+                let result = messages.into_iter().try_for_each(|message| {
+                    method.decode(message, budgets.txn).map(|request| decoded.push(request))
+                });
                 match result {
                     // Deliver the valid messages first, and report the error after their responses.
-                    Err(error) if !decoded.is_empty() => requests.deferred_failure = Some(error.into()),
+                    Err(error) if !decoded.is_empty() => {
+                        requests.deferred_failure = Some(error.into())
+                    }
                     result => result?,
                 }
                 return Poll::Ready(Ok(Some(CallInput::Messages(decoded))));
@@ -67,7 +75,11 @@ impl<R: HttpResponder> StreamingResponse<R> {
             return Poll::Pending;
         }
 
-        ready!(self.writer.poll_send(self.response.take(), self.next_step == NextStep::Finish, cx))?;
+        ready!(self.writer.poll_send(
+            self.response.take(),
+            self.next_step == NextStep::Finish,
+            cx
+        ))?;
         self.buffer_permit.charge(0);
 
         match std::mem::replace(&mut self.next_step, NextStep::Wait) {

@@ -20,7 +20,8 @@ pub(super) struct TimeoutError;
 /// Parses the value of a `grpc-timeout` header.
 ///
 /// # Errors
-/// When the value is not 1 to 8 digits followed by one of the units `H`, `M`, `S`, `m`, `u` and `n`.
+/// When the value is not 1 to 8 digits followed by one of the units `H`, `M`, `S`, `m`, `u` and
+/// `n`.
 pub(super) fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
     let (unit, digits) = value.split_last().ok_or(TimeoutError)?;
     if digits.is_empty() || digits.len() > MAX_DIGITS {

@@ -7,7 +7,10 @@
 //!                    +--no hello in time, invalid, rejected--> closed
 //! ```
 //!
-//! A new link from a peer replaces that peer's older link, because a peer dials again only when its link is broken. The dialer warns about a rejected handshake, because it can rate-limit the warning across its retries. The exception is a rejected certificate: only the acceptor has the reason, so it logs the warning.
+//! A new link from a peer replaces that peer's older link, because a peer dials again only when its
+//! link is broken. The dialer warns about a rejected handshake, because it can rate-limit the
+//! warning across its retries. The exception is a rejected certificate: only the acceptor has the
+//! reason, so it logs the warning.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -19,10 +22,11 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::{or, yield_now};
 
-use super::connection::{PeerConnectionError, PeerConnection};
+use super::connection::{PeerConnection, PeerConnectionError};
 use super::frame::{self, MAX_FRAME_BYTES};
 use super::hello::{
-    HelloResponse, PeerHello, HelloError, PROTOCOL_VERSION, ConnectionPurpose, HandshakeRejection, VERSION_FOR_OUTDATED,
+    ConnectionPurpose, HandshakeRejection, HelloError, HelloResponse, PROTOCOL_VERSION, PeerHello,
+    VERSION_FOR_OUTDATED,
 };
 use super::links::PeerLinkTable;
 use super::local::LocalNode;
@@ -31,10 +35,12 @@ use super::tunnel::{self, MAX_TUNNELS};
 use crate::rpc::failure_log::FailureLogLimiter;
 use crate::rpc::stream::{ListenerScheme, MaybeTlsStream};
 use crate::runtime::wait::within;
-use crate::runtime::{self, StreamListener, TaskPriority, AsyncTimer};
-use crate::types::{StoreFormat, NodeId, PredecessorLog};
+use crate::runtime::{self, AsyncTimer, StreamListener, TaskPriority};
+use crate::types::{NodeId, PredecessorLog, StoreFormat};
 
-/// The most connections that have not sent their hello yet. At this limit, the acceptor closes the oldest one from the address that has the most. That spares real peers, which open few connections and send their hello immediately.
+/// The most connections that have not sent their hello yet. At this limit, the acceptor closes the
+/// oldest one from the address that has the most. That spares real peers, which open few
+/// connections and send their hello immediately.
 pub const MAX_HANDSHAKES: usize = 64;
 
 /// The most incoming links. Any more are rejected.
@@ -75,14 +81,17 @@ enum InboundRole {
 }
 
 impl PeerAcceptor {
-    /// Creates an acceptor. When a peer connects, the acceptor makes the outgoing link to that peer in `links` redial immediately.
+    /// Creates an acceptor. When a peer connects, the acceptor makes the outgoing link to that peer
+    /// in `links` redial immediately.
     pub(super) fn new(local: Rc<LocalNode>, links: Rc<PeerLinkTable>) -> Rc<PeerAcceptor> {
         Rc::new(PeerAcceptor {
             local,
             links,
             inbound: RefCell::default(),
             next_id: Cell::new(0),
-            rejected_certificates: RefCell::new(FailureLogLimiter::new(CERTIFICATE_WARNING_INTERVAL)),
+            rejected_certificates: RefCell::new(FailureLogLimiter::new(
+                CERTIFICATE_WARNING_INTERVAL,
+            )),
         })
     }
 
@@ -127,7 +136,8 @@ impl PeerAcceptor {
         self.evict_handshake_if_full();
         let id = self.next_id.get();
         self.next_id.set(id + 1);
-        let inbound = InboundConnection { connection: Rc::clone(&connection), role: InboundRole::Handshake };
+        let inbound =
+            InboundConnection { connection: Rc::clone(&connection), role: InboundRole::Handshake };
         self.inbound.borrow_mut().insert(id, inbound);
 
         let acceptor = Rc::clone(self);
@@ -153,7 +163,8 @@ impl PeerAcceptor {
         .detach();
     }
 
-    /// Runs [`handshake`](PeerAcceptor::handshake) in a task with a small CPU share. TLS handshakes are expensive, and anyone can start them, so they must not starve consensus.
+    /// Runs [`handshake`](PeerAcceptor::handshake) in a task with a small CPU share. TLS handshakes
+    /// are expensive, and anyone can start them, so they must not starve consensus.
     async fn run_handshake(
         self: &Rc<Self>,
         id: ConnectionId,
@@ -165,7 +176,8 @@ impl PeerAcceptor {
         runtime::spawn_with_priority(TaskPriority::Handshakes, task).await
     }
 
-    /// Reads the connection's hello, and responds to it. Returns the hello, or `None` if the connection was rejected.
+    /// Reads the connection's hello, and responds to it. Returns the hello, or `None` if the
+    /// connection was rejected.
     async fn handshake(
         &self,
         id: ConnectionId,
@@ -173,13 +185,22 @@ impl PeerAcceptor {
     ) -> Result<Option<PeerHello>, PeerConnectionError> {
         let timeout = self.local.timeout.get();
         let frame = within(timeout, connection.next_frame()).await;
-        let hello = match PeerHello::decode(&frame.ok_or(PeerConnectionError::TimedOut(timeout))??) {
+        let hello = match PeerHello::decode(&frame.ok_or(PeerConnectionError::TimedOut(timeout))??)
+        {
             Ok(hello) => hello,
             Err(error @ HelloError::Version(_)) => {
-                self.send_response(connection, PROTOCOL_VERSION, Some(HandshakeRejection::Version), None).await?;
+                self.send_response(
+                    connection,
+                    PROTOCOL_VERSION,
+                    Some(HandshakeRejection::Version),
+                    None,
+                )
+                .await?;
                 return Err(error.into());
             }
-            Err(error @ (HelloError::Malformed | HelloError::UnknownCode(_))) => return Err(error.into()),
+            Err(error @ (HelloError::Malformed | HelloError::UnknownCode(_))) => {
+                return Err(error.into());
+            }
         };
 
         let is_peer = match &self.local.tls {
@@ -187,17 +208,25 @@ impl PeerAcceptor {
             None => true,
         };
 
-        // The dialer may belong to the cluster that this one has replaced by a forced recovery. It is then fenced.
+        // The dialer may belong to the cluster that this one has replaced by a forced recovery. It
+        // is then fenced.
         let foreign =
             hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
         let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
 
         if is_peer && hello.purpose.is_too_old(hello.latest_format) {
-            // The peer's release is too old. If it is a member, report it, so that the replica can log which member needs an upgrade.
+            // The peer's release is too old. If it is a member, report it, so that the replica can
+            // log which member needs an upgrade.
             if hello.validate(self.local.node, self.local.cluster.get()).is_ok() {
                 self.local.events.peer_linked(hello.from, hello.latest_format);
             }
-            self.send_response(connection, VERSION_FOR_OUTDATED, Some(HandshakeRejection::Version), None).await?;
+            self.send_response(
+                connection,
+                VERSION_FOR_OUTDATED,
+                Some(HandshakeRejection::Version),
+                None,
+            )
+            .await?;
             return Ok(None);
         }
 
@@ -216,7 +245,11 @@ impl PeerAcceptor {
     }
 
     /// Serves an accepted connection until it ends.
-    async fn serve(&self, hello: &PeerHello, connection: &PeerConnection) -> Result<(), PeerConnectionError> {
+    async fn serve(
+        &self,
+        hello: &PeerHello,
+        connection: &PeerConnection,
+    ) -> Result<(), PeerConnectionError> {
         match hello.purpose {
             ConnectionPurpose::Link => {
                 let cause = self.serve_link(hello.from, hello.latest_format, connection).await;
@@ -229,10 +262,12 @@ impl PeerAcceptor {
         }
     }
 
-    /// Assigns the role that the hello requests to a connection. Fails if the hello is not acceptable, or that role is at its limit.
+    /// Assigns the role that the hello requests to a connection. Fails if the hello is not
+    /// acceptable, or that role is at its limit.
     fn assign_role(&self, id: ConnectionId, hello: &PeerHello) -> Result<(), HandshakeRejection> {
         let checked = hello.validate(self.local.node, self.local.cluster.get());
-        if let (Err(HandshakeRejection::NotMember), Some(cluster), Some(_)) = (checked, hello.cluster, hello.to)
+        if let (Err(HandshakeRejection::NotMember), Some(cluster), Some(_)) =
+            (checked, hello.cluster, hello.to)
         {
             self.local.events.dialed_by_member(cluster);
         }
@@ -245,21 +280,28 @@ impl PeerAcceptor {
                 for older in inbound.values().filter(|other| other.role == role) {
                     older.connection.close();
                 }
-                (role, count(&inbound, |role| matches!(role, InboundRole::Link(..))), MAX_INBOUND_LINKS)
+                (
+                    role,
+                    count(&inbound, |role| matches!(role, InboundRole::Link(..))),
+                    MAX_INBOUND_LINKS,
+                )
             }
             ConnectionPurpose::PushPull => {
                 let open_count = count(&inbound, |role| role == InboundRole::PushPull);
                 (InboundRole::PushPull, open_count, MAX_INBOUND_PUSH_PULLS)
             }
-            ConnectionPurpose::Tunnel => {
-                (InboundRole::Tunnel, count(&inbound, |role| role == InboundRole::Tunnel), MAX_TUNNELS)
-            }
+            ConnectionPurpose::Tunnel => (
+                InboundRole::Tunnel,
+                count(&inbound, |role| role == InboundRole::Tunnel),
+                MAX_TUNNELS,
+            ),
         };
 
         if open_count >= limit {
             return Err(HandshakeRejection::Busy);
         }
-        // The connection may have been evicted by the limit on handshakes while it was sending its hello.
+        // The connection may have been evicted by the limit on handshakes while it was sending its
+        // hello.
         inbound.get_mut(&id).ok_or(HandshakeRejection::Busy)?.role = role;
         Ok(())
     }
@@ -295,12 +337,19 @@ impl PeerAcceptor {
     }
 
     /// Passes the messages of an incoming link to the server, until the link breaks.
-    async fn read_messages(&self, from: NodeId, connection: &PeerConnection) -> PeerConnectionError {
+    async fn read_messages(
+        &self,
+        from: NodeId,
+        connection: &PeerConnection,
+    ) -> PeerConnectionError {
         connection.set_frame_limit(MAX_FRAME_BYTES);
         let events = &self.local.events;
         let read = async {
             loop {
-                match connection.next_frame_reporting(|age| events.message_arriving(from, age)).await {
+                match connection
+                    .next_frame_reporting(|age| events.message_arriving(from, age))
+                    .await
+                {
                     Ok(body) if body.is_empty() => {}
                     Ok(body) => events.message(from, body),
                     Err(error) => return error,
@@ -308,15 +357,18 @@ impl PeerAcceptor {
             }
         };
 
-        let monitor = connection.monitor_liveness(&self.local.timeout, || connection.send_keepalive());
+        let monitor =
+            connection.monitor_liveness(&self.local.timeout, || connection.send_keepalive());
         let error = or(read, monitor).await;
 
-        // Redial immediately. If the peer's process has died, the dial is refused, and the server learns of the death without waiting for a timeout.
+        // Redial immediately. If the peer's process has died, the dial is refused, and the server
+        // learns of the death without waiting for a timeout.
         self.links.reconnect_now(from);
         error
     }
 
-    /// If `MAX_HANDSHAKES` connections are waiting for their hello, closes the oldest one from the address that has the most.
+    /// If `MAX_HANDSHAKES` connections are waiting for their hello, closes the oldest one from the
+    /// address that has the most.
     fn evict_handshake_if_full(&self) {
         let mut inbound = self.inbound.borrow_mut();
         if count(&inbound, |role| role == InboundRole::Handshake) < MAX_HANDSHAKES {
@@ -324,11 +376,15 @@ impl PeerAcceptor {
         }
 
         let addr = |candidate: &InboundConnection| candidate.connection.origin();
-        let waiting = || inbound.iter().filter(|(_, candidate)| candidate.role == InboundRole::Handshake);
+        let waiting =
+            || inbound.iter().filter(|(_, candidate)| candidate.role == InboundRole::Handshake);
         let from = |ip: IpAddr| waiting().filter(|(_, other)| addr(other) == ip).count();
-        let evicted = waiting().max_by_key(|(id, candidate)| (from(addr(candidate)), Reverse(**id)));
+        let evicted =
+            waiting().max_by_key(|(id, candidate)| (from(addr(candidate)), Reverse(**id)));
         let evicted = evicted.map(|(id, _)| *id);
-        if let Some(InboundConnection { connection, .. }) = evicted.and_then(|id| inbound.remove(&id)) {
+        if let Some(InboundConnection { connection, .. }) =
+            evicted.and_then(|id| inbound.remove(&id))
+        {
             let remote = connection.remote();
             tracing::debug!(%remote, "too many connections without a hello");
             connection.close();
@@ -336,6 +392,9 @@ impl PeerAcceptor {
     }
 }
 
-fn count(inbound: &BTreeMap<ConnectionId, InboundConnection>, matches_role: impl Fn(InboundRole) -> bool) -> usize {
+fn count(
+    inbound: &BTreeMap<ConnectionId, InboundConnection>,
+    matches_role: impl Fn(InboundRole) -> bool,
+) -> usize {
     inbound.values().filter(|candidate| matches_role(candidate.role)).count()
 }

@@ -1,6 +1,9 @@
 //! A connection between two servers: reads frames, writes bytes, and detects a dead peer.
 //!
-//! Each end sends a keepalive in every second in which it has sent nothing else, and closes the connection after five seconds or more without a received byte. TCP alone would miss two failures: a machine that has vanished sends no reset, and the kernel of a frozen process still acknowledges.
+//! Each end sends a keepalive in every second in which it has sent nothing else, and closes the
+//! connection after five seconds or more without a received byte. TCP alone would miss two
+//! failures: a machine that has vanished sends no reset, and the kernel of a frozen process still
+//! acknowledges.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -13,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
 
-use super::frame::{FrameError, PeerFrameReader, KEEPALIVE};
+use super::frame::{FrameError, KEEPALIVE, PeerFrameReader};
 use super::hello::{HelloError, MAX_HELLO_BYTES};
 use crate::rpc::stream::{MaybeTlsStream, origin_of};
 use crate::rpc::tls::TlsContext;
@@ -66,25 +69,29 @@ pub(super) enum PeerConnectionError {
 }
 
 impl PeerConnectionError {
-    /// Returns whether the peer's machine refused the connection, which means that no process listens at that address.
+    /// Returns whether the peer's machine refused the connection, which means that no process
+    /// listens at that address.
     pub(super) fn is_connection_refused(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, PeerConnectionError::Connect(error) if matches!(error.kind(), ConnectionRefused | NotFound))
     }
 }
 
-/// A connection to a peer that carries frames. At most one task reads and one task writes; they may be the same task. Dropping the connection closes it.
+/// A connection to a peer that carries frames. At most one task reads and one task writes; they may
+/// be the same task. Dropping the connection closes it.
 pub(super) struct PeerConnection {
     stream: RefCell<MaybeTlsStream>,
     reader: RefCell<PeerFrameReader>,
-    /// True if bytes have arrived since the last check of [`monitor_liveness`](PeerConnection::monitor_liveness).
+    /// True if bytes have arrived since the last check of
+    /// [`monitor_liveness`](PeerConnection::monitor_liveness).
     has_received: Cell<bool>,
     /// `None` for a Unix socket.
     remote: Option<SocketAddr>,
 }
 
 impl PeerConnection {
-    /// Wraps a connected stream. Until [`set_frame_limit`](PeerConnection::set_frame_limit) raises the limit, it accepts only frames as small as those of the handshake.
+    /// Wraps a connected stream. Until [`set_frame_limit`](PeerConnection::set_frame_limit) raises
+    /// the limit, it accepts only frames as small as those of the handshake.
     ///
     /// # Errors
     /// When the stream is already broken.
@@ -103,7 +110,8 @@ impl PeerConnection {
     pub(super) async fn is_peer(&self, tls: &TlsContext, dialed_host: Option<&str>) -> bool {
         let is_plaintext = !self.stream.borrow().is_encrypted();
         let certificate = self.stream.borrow().certificate().cloned();
-        is_plaintext || tls.is_peer(certificate, self.remote.map(|addr| addr.ip()), dialed_host).await
+        is_plaintext
+            || tls.is_peer(certificate, self.remote.map(|addr| addr.ip()), dialed_host).await
     }
 
     /// Returns the address of the other end, for the log.
@@ -125,7 +133,8 @@ impl PeerConnection {
         self.reader.borrow_mut().set_limit(limit_bytes);
     }
 
-    /// Returns the body of the next frame. It yields to other tasks only between reads of the socket, so all frames of one read are handled together.
+    /// Returns the body of the next frame. It yields to other tasks only between reads of the
+    /// socket, so all frames of one read are handled together.
     ///
     /// # Errors
     /// When the connection ended or received an invalid frame.
@@ -133,7 +142,8 @@ impl PeerConnection {
         self.next_frame_reporting(|_| {}).await
     }
 
-    /// Works as `next_frame` does. While a frame arrives slowly, it also calls `report` periodically with the time since the frame began.
+    /// Works as `next_frame` does. While a frame arrives slowly, it also calls `report`
+    /// periodically with the time since the frame began.
     pub(super) async fn next_frame_reporting(
         &self,
         report: impl Fn(Duration),
@@ -158,7 +168,11 @@ impl PeerConnection {
             runtime::yield_if_needed().await;
             if poll_fn(|cx| self.poll_receive(cx)).await? == 0 {
                 let is_mid_frame = self.reader.borrow().is_mid_frame();
-                return Err(if is_mid_frame { PeerConnectionError::TruncatedFrame } else { PeerConnectionError::Closed });
+                return Err(if is_mid_frame {
+                    PeerConnectionError::TruncatedFrame
+                } else {
+                    PeerConnectionError::Closed
+                });
             }
         }
     }
@@ -193,7 +207,8 @@ impl PeerConnection {
         self.stream.borrow_mut().poll_flush(cx).map_err(PeerConnectionError::Io)
     }
 
-    /// Sends a keepalive, unless the socket's send buffer is full. Use it only on an end that sends nothing else, or the keepalive could land in the middle of another frame.
+    /// Sends a keepalive, unless the socket's send buffer is full. Use it only on an end that sends
+    /// nothing else, or the keepalive could land in the middle of another frame.
     ///
     /// # Errors
     /// When the connection ended.
@@ -207,9 +222,11 @@ impl PeerConnection {
         }
     }
 
-    /// Calls `send_keepalive` once per keepalive interval. Returns when the peer has sent nothing for `timeout`, or `send_keepalive` fails.
+    /// Calls `send_keepalive` once per keepalive interval. Returns when the peer has sent nothing
+    /// for `timeout`, or `send_keepalive` fails.
     ///
-    /// It counts timer ticks instead of elapsed time, so that a stall of this process is not mistaken for silence of the peer.
+    /// It counts timer ticks instead of elapsed time, so that a stall of this process is not
+    /// mistaken for silence of the peer.
     pub(super) async fn monitor_liveness(
         &self,
         timeout: &Cell<Duration>,
@@ -244,7 +261,8 @@ impl PeerConnection {
 
 impl Drop for PeerConnection {
     fn drop(&mut self) {
-        // Shut the socket down explicitly. Closing the descriptor is not enough, because the kernel keeps the socket open while a poll on it is pending.
+        // Shut the socket down explicitly. Closing the descriptor is not enough, because the kernel
+        // keeps the socket open while a poll on it is pending.
         self.close();
     }
 }

@@ -15,9 +15,10 @@ use crate::rpc::failure_log::FailureLogLimiter;
 use crate::rpc::host_addresses::HostAddresses;
 use crate::rpc::routes;
 use crate::runtime::wait::WakeSignal;
-use crate::runtime::{self, StreamAddress, AsyncTimer, UdpSocket};
+use crate::runtime::{self, AsyncTimer, StreamAddress, UdpSocket};
 
-/// The longest packet, in bytes. After encryption it still fits into an Ethernet frame, so it is not fragmented.
+/// The longest packet, in bytes. After encryption it still fits into an Ethernet frame, so it is
+/// not fragmented.
 pub const MAX_PACKET_BYTES: usize = MAX_DATAGRAM_BYTES - OVERHEAD_BYTES;
 const MAX_DATAGRAM_BYTES: usize = 1472;
 
@@ -31,7 +32,8 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct PacketSockets {
     /// The socket that was bound at startup.
     first: Rc<UdpSocket>,
-    /// The sockets at the server's other addresses. Each is owned by the future that receives from it, and closes with that future.
+    /// The sockets at the server's other addresses. Each is owned by the future that receives from
+    /// it, and closes with that future.
     extra: RefCell<Vec<Weak<UdpSocket>>>,
     host: HostAddresses,
 }
@@ -54,7 +56,8 @@ impl PacketSockets {
         or(serve_extra, receive(local, &self.first)).await;
     }
 
-    /// Returns the sockets that can send. The first socket stays open even if the machine has lost its address, so it is then left out, unless it is the only one.
+    /// Returns the sockets that can send. The first socket stays open even if the machine has lost
+    /// its address, so it is then left out, unless it is the only one.
     pub(super) fn usable(&self) -> Vec<Rc<UdpSocket>> {
         let mut sockets = Vec::from_iter(self.extra.borrow().iter().filter_map(Weak::upgrade));
         if sockets.is_empty() || self.host.current().contains(&self.first.local.ip()) {
@@ -63,20 +66,24 @@ impl PacketSockets {
         sockets
     }
 
-    /// Returns the first address in `to` that one of the sockets can reach, and the socket to send from.
+    /// Returns the first address in `to` that one of the sockets can reach, and the socket to send
+    /// from.
     fn route(&self, to: &[StreamAddress]) -> Option<(Rc<UdpSocket>, SocketAddr)> {
         let sockets = self.usable();
         let route_to = |to: SocketAddr| Some((Rc::clone(choose_source_socket(&sockets, to)?), to));
 
-        // If no socket can reach any address, use the first socket anyway, so that the failed send is logged.
+        // If no socket can reach any address, use the first socket anyway, so that the failed send
+        // is logged.
         let mut addrs = to.iter().filter_map(StreamAddress::as_ip);
         addrs.clone().find_map(route_to).or_else(|| Some((Rc::clone(&self.first), addrs.next()?)))
     }
 }
 
-/// Returns the socket whose address the kernel would use as the source for `to`, or else the first socket that can reach `to`.
+/// Returns the socket whose address the kernel would use as the source for `to`, or else the first
+/// socket that can reach `to`.
 ///
-/// The choice matters because the peer replies to the packet's source address, and routers may drop a packet whose source belongs to another network.
+/// The choice matters because the peer replies to the packet's source address, and routers may drop
+/// a packet whose source belongs to another network.
 fn choose_source_socket(sockets: &[Rc<UdpSocket>], to: SocketAddr) -> Option<&Rc<UdpSocket>> {
     let reaching = sockets.iter().filter(|socket| socket.can_send_to(to));
     let source = if reaching.clone().count() > 1 { routes::source_for(to) } else { None };
@@ -139,7 +146,8 @@ impl PacketQueue {
                 self.send(&socket, to, &seal::seal(&key_ring, &local.replay_guard, &packet)).await;
             }
             if local.allows_plaintext {
-                // While a cluster changes over to TLS, the receiver may have no gossip key yet, so also send the packet in plaintext.
+                // While a cluster changes over to TLS, the receiver may have no gossip key yet, so
+                // also send the packet in plaintext.
                 self.send(&socket, to, &packet).await;
             }
         }
@@ -188,9 +196,11 @@ async fn receive(local: &LocalNode, socket: &UdpSocket) {
     }
 }
 
-/// Decrypts a received datagram. If no key fits and this server allows plaintext, returns the datagram unchanged.
+/// Decrypts a received datagram. If no key fits and this server allows plaintext, returns the
+/// datagram unchanged.
 fn decrypt(local: &LocalNode, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
-    let key_ring = local.tls.as_ref().and_then(|tls| tls.key_ring()).ok_or(OpenError::NoMatchingKey);
+    let key_ring =
+        local.tls.as_ref().and_then(|tls| tls.key_ring()).ok_or(OpenError::NoMatchingKey);
     match key_ring.and_then(|key_ring| seal::open(&key_ring, &local.replay_guard, bytes)) {
         Err(OpenError::NoMatchingKey) if local.allows_plaintext => Ok(bytes.to_vec()),
         result => result,
@@ -207,11 +217,17 @@ mod tests {
         let source_among = |lasts: [u8; 2]| {
             let bind = |last| UdpSocket::bind_exclusive(([127, 0, 0, last], 0).into()).unwrap();
             let sockets = lasts.map(|last| Rc::new(bind(last)));
-            choose_source_socket(&sockets, ([127, 0, 0, 3], 8401).into()).unwrap().local.ip().to_string()
+            choose_source_socket(&sockets, ([127, 0, 0, 3], 8401).into())
+                .unwrap()
+                .local
+                .ip()
+                .to_string()
         };
 
-        // The kernel uses 127.0.0.1 as the source for every loopback address, even where 127.0.0.2 has the longer common prefix.
-        let sources = runtime::block_on(IoBackend::Epoll, async { [[2, 1], [9, 2]].map(source_among) });
+        // The kernel uses 127.0.0.1 as the source for every loopback address, even where 127.0.0.2
+        // has the longer common prefix.
+        let sources =
+            runtime::block_on(IoBackend::Epoll, async { [[2, 1], [9, 2]].map(source_among) });
         assert_eq!(sources.unwrap(), ["127.0.0.1", "127.0.0.9"]);
     }
 }

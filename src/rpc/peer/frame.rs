@@ -27,10 +27,13 @@ pub(super) const HEADER_BYTES: usize = 8;
 /// A frame with an empty body, whose checksum is 0.
 pub(super) const KEEPALIVE: [u8; HEADER_BYTES] = [0; HEADER_BYTES];
 
-/// The size of one read from the socket. The bodies of frames are slices of this buffer, so even the smallest message can keep this much memory in use.
+/// The size of one read from the socket. The bodies of frames are slices of this buffer, so even
+/// the smallest message can keep this much memory in use.
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
-/// A log entry of at least this size is sent without a copy, and its stored checksum is combined into the frame's checksum instead of reading its bytes again. For a smaller entry, combining the checksums would take longer than the copy.
+/// A log entry of at least this size is sent without a copy, and its stored checksum is combined
+/// into the frame's checksum instead of reading its bytes again. For a smaller entry, combining the
+/// checksums would take longer than the copy.
 pub(super) const MIN_ZERO_COPY_BYTES: usize = 4 << 10;
 
 /// The reason why a frame is invalid.
@@ -64,7 +67,9 @@ pub(super) fn append(out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
 
 /// Appends a frame whose body ends with log entries, without copying those entries.
 ///
-/// `write` writes the first part of the body, and returns the entries that form the rest. The header's length and checksum cover both. Returns the entries, whose encoded records the caller must send next.
+/// `write` writes the first part of the body, and returns the entries that form the rest. The
+/// header's length and checksum cover both. Returns the entries, whose encoded records the caller
+/// must send next.
 ///
 /// # Panics
 /// When the body is over [`MAX_FRAME_BYTES`] or `write` removed bytes. Callers limit their
@@ -131,7 +136,8 @@ impl PeerFrameReader {
         self.limit_bytes = limit_bytes;
     }
 
-    /// Returns the buffer for the next read, which is never empty. Before that, the caller must call [`next_frame`](PeerFrameReader::next_frame) until it returns `None`.
+    /// Returns the buffer for the next read, which is never empty. Before that, the caller must
+    /// call [`next_frame`](PeerFrameReader::next_frame) until it returns `None`.
     pub(super) fn spare_capacity(&mut self) -> &mut [u8] {
         let chunk = READ_BUFFER_BYTES.min(HEADER_BYTES + self.limit_bytes);
         let missing = self.missing_bytes();
@@ -145,7 +151,8 @@ impl PeerFrameReader {
         &mut self.buffer[self.filled..]
     }
 
-    /// Records that `count` bytes were read into the buffer from [`spare_capacity`](PeerFrameReader::spare_capacity).
+    /// Records that `count` bytes were read into the buffer from
+    /// [`spare_capacity`](PeerFrameReader::spare_capacity).
     pub(super) fn mark_received(&mut self, count: usize) {
         self.filled += count;
         assert!(self.filled <= self.buffer.len(), "more was received than there was room for");
@@ -178,7 +185,8 @@ impl PeerFrameReader {
         self.filled > 0
     }
 
-    /// Returns how many more bytes the current frame or its header needs. `next_frame` must already have checked its length against the limit.
+    /// Returns how many more bytes the current frame or its header needs. `next_frame` must already
+    /// have checked its length against the limit.
     fn missing_bytes(&self) -> usize {
         let needed = self.header().map_or(HEADER_BYTES, |(length, _)| {
             assert!(length <= self.limit_bytes, "room is asked for before the frame was checked");
@@ -205,7 +213,8 @@ mod tests {
         build(|out| out.put_slice(body))
     }
 
-    /// Feeds `bytes` to the reader in chunks whose sizes cycle through `chunk_sizes`. Stops at the first error.
+    /// Feeds `bytes` to the reader in chunks whose sizes cycle through `chunk_sizes`. Stops at the
+    /// first error.
     fn read_all(
         reader: &mut PeerFrameReader,
         mut bytes: &[u8],

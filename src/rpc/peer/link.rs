@@ -8,7 +8,9 @@
 //!            +---------------------------- failed ---------------------------+
 //! ```
 //!
-//! A change of the peer's address interrupts the current step. A removed link first sends its queued messages, for at most a second, because the last one may inform the peer that it was removed.
+//! A change of the peer's address interrupts the current step. A removed link first sends its
+//! queued messages, for at most a second, because the last one may inform the peer that it was
+//! removed.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -18,12 +20,12 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_lite::future::or;
 
-use super::connection::{PeerConnectionError, PeerConnection};
+use super::connection::{PeerConnection, PeerConnectionError};
 use super::dial::dial_peer;
 use super::hello::ConnectionPurpose;
 use super::local::LocalNode;
-use super::send_buffer::{LinkSendBuffer, PushOutcome};
 use super::retry::DialBackoff;
+use super::send_buffer::{LinkSendBuffer, PushOutcome};
 use crate::rpc::failure_log::FailureLogLimiter;
 use crate::runtime::wait::{WakeSignal, within};
 use crate::types::{Entry, NodeId};
@@ -31,13 +33,15 @@ use crate::types::{Entry, NodeId};
 /// The time that a removed link has to send its queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A link that stayed up for this long resets its backoff, so it is redialed immediately when it breaks.
+/// A link that stayed up for this long resets its backoff, so it is redialed immediately when it
+/// breaks.
 const MIN_STABLE_UPTIME: Duration = Duration::from_millis(200);
 
 /// The outgoing link to one peer. A dedicated task executes [`run`](PeerLink::run).
 pub(super) struct PeerLink {
     local: Rc<LocalNode>,
-    /// Only a [`ConnectionPurpose::Link`] reports to the server when it goes up or down. The second link for urgent messages does not.
+    /// Only a [`ConnectionPurpose::Link`] reports to the server when it goes up or down. The second
+    /// link for urgent messages does not.
     purpose: ConnectionPurpose,
     peer: NodeId,
     /// The `host:port` of the peer, or `None` once the link is removed.
@@ -107,14 +111,17 @@ impl PeerLink {
         let mut failures = FailureLogLimiter::default();
         loop {
             let Some(target) = self.target() else { return };
-            // `ended` is `None` if the peer's address has changed, in which case the next dial needs no backoff.
+            // `ended` is `None` if the peer's address has changed, in which case the next dial
+            // needs no backoff.
             let ended = match self.until_retargeted(self.dial(&target)).await {
                 None => None,
                 Some(Err(_)) if self.purpose == ConnectionPurpose::UrgentLink => Some(()),
                 Some(Err(error)) => {
                     let events = &self.local.events;
                     match error {
-                        PeerConnectionError::Fenced(successor) => events.fenced(self.peer, successor),
+                        PeerConnectionError::Fenced(successor) => {
+                            events.fenced(self.peer, successor)
+                        }
                         _ if error.is_connection_refused() => events.dial_refused(self.peer),
                         _ => events.dial_failed(self.peer),
                     }
@@ -151,7 +158,8 @@ impl PeerLink {
         dial_peer(&self.local, target, self.purpose, Some(self.peer)).await
     }
 
-    /// Serves the link while it is up. Returns `None` if it ended because the peer's address changed or the link was removed.
+    /// Serves the link while it is up. Returns `None` if it ended because the peer's address
+    /// changed or the link was removed.
     async fn serve(&self, connection: &PeerConnection) -> Option<()> {
         self.send_buffer.open();
         if self.purpose == ConnectionPurpose::UrgentLink {
@@ -165,7 +173,8 @@ impl PeerLink {
         let ended = self.until_retargeted(self.exchange(connection)).await;
 
         self.send_buffer.close();
-        // Report this before the flush. During the flush, a new link to the same peer could come up, and a late `link_down` would contradict its `link_up`.
+        // Report this before the flush. During the flush, a new link to the same peer could come
+        // up, and a late `link_down` would contradict its `link_up`.
         self.local.events.link_down(self.peer);
         match &ended {
             Some(cause) => tracing::warn!(peer = %self.peer, %cause, "a link to a peer is down"),
@@ -192,8 +201,10 @@ impl PeerLink {
             self.send_buffer.keep_alive();
             Ok(())
         };
-        let read =
-            or(read_keepalives(connection), connection.monitor_liveness(&self.local.timeout, keep_alive));
+        let read = or(
+            read_keepalives(connection),
+            connection.monitor_liveness(&self.local.timeout, keep_alive),
+        );
         or(self.send_buffer.write_to(connection), read).await
     }
 

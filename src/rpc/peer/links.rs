@@ -28,7 +28,12 @@ struct RunningLink {
 
 impl PeerLinkTable {
     pub(super) fn new(local: Rc<LocalNode>, purpose: ConnectionPurpose) -> Rc<PeerLinkTable> {
-        Rc::new(PeerLinkTable { local, purpose, table: RefCell::default(), closed: Cell::new(false) })
+        Rc::new(PeerLinkTable {
+            local,
+            purpose,
+            table: RefCell::default(),
+            closed: Cell::new(false),
+        })
     }
 
     /// Creates a link to `peer`, or changes the address of the existing one.
@@ -49,16 +54,19 @@ impl PeerLinkTable {
         self.table.borrow_mut().insert(peer, RunningLink { link, task });
     }
 
-    /// Creates a link to `peer` at the address that it has in the table `others`, unless this table already has one.
+    /// Creates a link to `peer` at the address that it has in the table `others`, unless this table
+    /// already has one.
     pub(super) fn copy_from(&self, peer: NodeId, others: &PeerLinkTable) {
         if !self.table.borrow().contains_key(&peer)
-            && let Some(target) = others.table.borrow().get(&peer).and_then(|running| running.link.target())
+            && let Some(target) =
+                others.table.borrow().get(&peer).and_then(|running| running.link.target())
         {
             self.set(peer, target);
         }
     }
 
-    /// Returns whether the link to `peer` has recently carried so many bytes that a new message may be delayed.
+    /// Returns whether the link to `peer` has recently carried so many bytes that a new message may
+    /// be delayed.
     pub(super) fn is_busy(&self, peer: NodeId) -> bool {
         self.table.borrow().get(&peer).is_some_and(|running| running.link.is_busy())
     }

@@ -9,7 +9,7 @@ use super::events::PeerEvents;
 use super::resolver::PeerResolver;
 use super::seal::PacketReplayGuard;
 use crate::rpc::tls::TlsContext;
-use crate::runtime::{self, TaskPriority, TaskHandle};
+use crate::runtime::{self, TaskHandle, TaskPriority};
 use crate::types::{ClusterId, NodeId};
 
 /// This server's identity and the settings that all its peer connections share.
@@ -29,7 +29,8 @@ pub(super) struct LocalNode {
     pub(super) events: Rc<dyn PeerEvents>,
 }
 
-/// Spawns a task that starts only after the caller has returned. A task that started immediately could invoke a callback of the server while the server is still inside a call to the transport.
+/// Spawns a task that starts only after the caller has returned. A task that started immediately
+/// could invoke a callback of the server while the server is still inside a call to the transport.
 pub(super) fn spawn_later(task: impl Future<Output = ()> + 'static) -> TaskHandle<()> {
     runtime::spawn_with_priority(TaskPriority::Consensus, task)
 }

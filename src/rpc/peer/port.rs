@@ -1,4 +1,5 @@
-//! Checks that a port is free. The runtime binds with SO_REUSEPORT, so without this check, a second process on the same address would not fail, but would silently receive half of the connections.
+//! Checks that a port is free. The runtime binds with SO_REUSEPORT, so without this check, a second
+//! process on the same address would not fail, but would silently receive half of the connections.
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +14,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns true if a process listens on the TCP address, or if that cannot be ruled out.
 ///
-/// A failed exclusive bind does not prove that. It also fails if only connections in TIME_WAIT are left from before a restart, which a shared bind tolerates. So if the bind fails, this function tries to connect.
+/// A failed exclusive bind does not prove that. It also fails if only connections in TIME_WAIT are
+/// left from before a restart, which a shared bind tolerates. So if the bind fails, this function
+/// tries to connect.
 ///
 /// # Errors
 /// When the address cannot be bound for another reason, for example because it is not local.

@@ -1,4 +1,6 @@
-//! Gossip's push-pull, as in memberlist: two servers exchange their full state over TCP, in one request and one reply. A server joins the gossip this way, because the full state does not fit into a UDP packet.
+//! Gossip's push-pull, as in memberlist: two servers exchange their full state over TCP, in one
+//! request and one reply. A server joins the gossip this way, because the full state does not fit
+//! into a UDP packet.
 //!
 //! ```text
 //!   dialer    --hello-->             --request-->            --close-->
@@ -7,7 +9,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::connection::{PeerConnectionError, PeerConnection};
+use super::connection::{PeerConnection, PeerConnectionError};
 use super::dial::{dial_with_hello, hello};
 use super::frame;
 use super::hello::ConnectionPurpose;
@@ -25,7 +27,11 @@ pub const MAX_OUTGOING_PUSH_PULLS: usize = 32;
 ///
 /// # Errors
 /// The cause, as text for the log.
-pub(super) async fn request_state(local: &LocalNode, to: &str, request: Bytes) -> Result<Bytes, String> {
+pub(super) async fn request_state(
+    local: &LocalNode,
+    to: &str,
+    request: Bytes,
+) -> Result<Bytes, String> {
     if request.len() > MAX_PUSH_PULL_BYTES {
         return Err(format!(
             "the request has {} bytes; a push-pull carries at most {MAX_PUSH_PULL_BYTES}",
@@ -34,7 +40,9 @@ pub(super) async fn request_state(local: &LocalNode, to: &str, request: Bytes) -
     }
     match exchange(local, to, &request).await {
         Ok(reply) => Ok(reply),
-        Err(PeerConnectionError::Closed) => Err("it declined: it closed without a reply".to_owned()),
+        Err(PeerConnectionError::Closed) => {
+            Err("it declined: it closed without a reply".to_owned())
+        }
         Err(error) => Err(error.to_string()),
     }
 }
@@ -43,7 +51,10 @@ pub(super) async fn request_state(local: &LocalNode, to: &str, request: Bytes) -
 ///
 /// # Errors
 /// When the connection broke or timed out.
-pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), PeerConnectionError> {
+pub(super) async fn serve(
+    local: &LocalNode,
+    connection: &PeerConnection,
+) -> Result<(), PeerConnectionError> {
     let timeout = local.timeout.get();
     let served = within(timeout, async {
         connection.set_frame_limit(MAX_PUSH_PULL_BYTES);
@@ -70,9 +81,14 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
     served.await.unwrap_or(Err(PeerConnectionError::TimedOut(timeout)))
 }
 
-async fn exchange(local: &LocalNode, to: &str, request: &[u8]) -> Result<Bytes, PeerConnectionError> {
+async fn exchange(
+    local: &LocalNode,
+    to: &str,
+    request: &[u8],
+) -> Result<Bytes, PeerConnectionError> {
     let mut hello = hello(local, ConnectionPurpose::PushPull, None);
-    // Servers of any two clusters may exchange a `DiscoveryRequest`, so omit the cluster id, for which the acceptor could reject the hello.
+    // Servers of any two clusters may exchange a `DiscoveryRequest`, so omit the cluster id, for
+    // which the acceptor could reject the hello.
     if DiscoveryRequest::is_encoded_in(request) {
         hello.cluster = None;
     }

@@ -1,4 +1,5 @@
-//! Resolves and caches the addresses that peers advertise. If a lookup fails, the name keeps its last addresses, so that the cluster keeps working while DNS is down.
+//! Resolves and caches the addresses that peers advertise. If a lookup fails, the name keeps its
+//! last addresses, so that the cluster keeps working while DNS is down.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use crate::runtime::{self, StreamAddress};
 
 /// How long a dial waits for a lookup before it falls back to the cached addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The age at which cached addresses are looked up again before they are used for UDP packets. A dial always makes a new lookup.
+/// The age at which cached addresses are looked up again before they are used for UDP packets. A
+/// dial always makes a new lookup.
 const MAX_AGE: Duration = Duration::from_secs(30);
 /// The most cached names. At this limit, the whole cache is cleared.
 const MAX_NAMES: usize = 1024;
@@ -39,12 +41,15 @@ struct CachedName {
 }
 
 impl PeerResolver {
-    /// Creates an empty cache. With `prefers_ipv4`, a name's IPv6 addresses come last, unless a dial has succeeded only over IPv6. UDP packets get no error, so a firewall that admits only IPv4 would drop them silently forever.
+    /// Creates an empty cache. With `prefers_ipv4`, a name's IPv6 addresses come last, unless a
+    /// dial has succeeded only over IPv6. UDP packets get no error, so a firewall that admits only
+    /// IPv4 would drop them silently forever.
     pub(super) fn new(prefers_ipv4: bool) -> PeerResolver {
         PeerResolver { names: RefCell::default(), prefers_ipv4 }
     }
 
-    /// Looks up `target`, and returns its addresses. Returns the cached addresses if the lookup fails or is slow.
+    /// Looks up `target`, and returns its addresses. Returns the cached addresses if the lookup
+    /// fails or is slow.
     pub(super) async fn resolve(&self, target: &str) -> io::Result<Vec<StreamAddress>> {
         if let Some(addr) = literal(target) {
             return Ok(vec![addr]);
@@ -60,7 +65,8 @@ impl PeerResolver {
         name.addresses().ok_or_else(|| io::Error::other(error()))
     }
 
-    /// Returns the cached addresses of `target`, if there are any, without waiting. Refreshes old ones in the background.
+    /// Returns the cached addresses of `target`, if there are any, without waiting. Refreshes old
+    /// ones in the background.
     pub(super) fn cached(&self, target: &str) -> Option<Vec<StreamAddress>> {
         if let Some(addr) = literal(target) {
             return Some(vec![addr]);
@@ -72,7 +78,8 @@ impl PeerResolver {
         name.addresses()
     }
 
-    /// Records that a dial to this address of `target` has succeeded, so that it is tried first from now on.
+    /// Records that a dial to this address of `target` has succeeded, so that it is tried first
+    /// from now on.
     pub(super) fn prefer(&self, target: &str, addr: &StreamAddress) {
         if let Some(name) = self.names.borrow().get(target) {
             name.addrs.borrow_mut().sort_by_key(|known| Some(*known) != addr.as_ip());
@@ -84,7 +91,8 @@ impl PeerResolver {
         if names.len() >= MAX_NAMES {
             names.clear();
         }
-        let new = || Rc::new(CachedName { prefers_ipv4: self.prefers_ipv4, ..CachedName::default() });
+        let new =
+            || Rc::new(CachedName { prefers_ipv4: self.prefers_ipv4, ..CachedName::default() });
         Rc::clone(names.entry(target.to_owned()).or_insert_with(new))
     }
 }
@@ -95,7 +103,8 @@ impl CachedName {
         (!addrs.is_empty()).then(|| addrs.iter().copied().map(StreamAddress::Ip).collect())
     }
 
-    /// Starts a lookup, unless one is already running. Returns a token that is cancelled when the lookup ends.
+    /// Starts a lookup, unless one is already running. Returns a token that is cancelled when the
+    /// lookup ends.
     fn look_up(self: &Rc<Self>, target: &str) -> CancellationToken {
         if let Some(running) = &*self.lookup.borrow() {
             return running.clone();
@@ -119,7 +128,9 @@ impl CachedName {
         self.error.replace(result.as_ref().err().map(ToString::to_string));
         if let Some(mut resolved) = result.ok().filter(|resolved| !resolved.is_empty()) {
             let preferred = self.addrs.borrow().first().copied();
-            resolved.sort_by_key(|addr| (Some(*addr) != preferred, self.prefers_ipv4 && addr.is_ipv6()));
+            resolved.sort_by_key(|addr| {
+                (Some(*addr) != preferred, self.prefers_ipv4 && addr.is_ipv6())
+            });
             self.addrs.replace(resolved);
         }
     }

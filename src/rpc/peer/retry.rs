@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use crate::prng::Prng;
 use crate::rpc::failure_log::FailureLogLimiter;
 
-/// The first pause, before jitter. It is tiny because a dying process may close its links just before its port, and the next dial should promptly find the port closed.
+/// The first pause, before jitter. It is tiny because a dying process may close its links just
+/// before its port, and the next dial should promptly find the port closed.
 const MIN_PAUSE_MS: u64 = 1;
 
 /// The longest pause, before jitter.
@@ -39,7 +40,8 @@ impl DialBackoff {
     }
 }
 
-/// Rate-limits the log lines about failures separately for each address, with one [`FailureLogLimiter`] each. At [`MAX_FAILURE_LOGS`] addresses, the next failure clears them all.
+/// Rate-limits the log lines about failures separately for each address, with one
+/// [`FailureLogLimiter`] each. At [`MAX_FAILURE_LOGS`] addresses, the next failure clears them all.
 #[derive(Debug, Default)]
 pub(super) struct AddressLogLimiters {
     by_addr: BTreeMap<String, FailureLogLimiter>,

@@ -8,9 +8,14 @@
 //!  random   \------------ encrypted -------------/
 //! ```
 //!
-//! The time is the sender's clock in µs, and strictly increases within a series. A receiver drops a packet that is not newer than the last one of its series, or that is more than five minutes from its own clock. So an attacker can replay a recorded packet only for five minutes, and only to a server that has received no later one. Even then, gossip ignores its outdated updates.
+//! The time is the sender's clock in µs, and strictly increases within a series. A receiver drops a
+//! packet that is not newer than the last one of its series, or that is more than five minutes from
+//! its own clock. So an attacker can replay a recorded packet only for five minutes, and only to a
+//! server that has received no later one. Even then, gossip ignores its outdated updates.
 //!
-//! A series is identified by a random number. A sender begins a new series when it starts, and when its clock is set back. Receivers remember where the old series ended, so its packets stay invalid when the clocks reach their time again.
+//! A series is identified by a random number. A sender begins a new series when it starts, and when
+//! its clock is set back. Receivers remember where the old series ended, so its packets stay
+//! invalid when the clocks reach their time again.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -28,12 +33,15 @@ const HEADER_BYTES: usize = 16;
 
 /// The largest tolerated difference between the clocks of two servers, in µs.
 const MAX_SKEW_US: u64 = 300_000_000;
-/// If this server's clock is set back by more than this many µs, it begins a new series of timestamps.
+/// If this server's clock is set back by more than this many µs, it begins a new series of
+/// timestamps.
 const MAX_LEAD_US: u64 = 1_000_000;
-/// The most series that a receiver remembers. At this limit, it forgets the one with the oldest last timestamp.
+/// The most series that a receiver remembers. At this limit, it forgets the one with the oldest
+/// last timestamp.
 const MAX_SERIES: usize = 4096;
 
-/// The replay protection of gossip: the last timestamps of sent and received packets. They are grouped by series, a random id that each sender chooses at its start.
+/// The replay protection of gossip: the last timestamps of sent and received packets. They are
+/// grouped by series, a random id that each sender chooses at its start.
 #[derive(Debug, Default)]
 pub(super) struct PacketReplayGuard {
     /// The series and timestamp of the last packet sent.
@@ -72,7 +80,8 @@ pub(super) fn seal(ring: &KeyRing, replay_guard: &PacketReplayGuard, packet: &[u
 /// Decrypts a received packet with any key of the ring, and checks that it is not a replay.
 ///
 /// # Errors
-/// When no key decrypts it, it is not newer than the last one of its series, or the clocks differ too much.
+/// When no key decrypts it, it is not newer than the last one of its series, or the clocks differ
+/// too much.
 pub(super) fn open(
     ring: &KeyRing,
     replay_guard: &PacketReplayGuard,
@@ -161,8 +170,16 @@ mod tests {
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            assert_eq!(open(&ring, &receiver, &changed), Err(OpenError::NoMatchingKey), "byte {at}");
-            assert_eq!(open(&ring, &receiver, &sealed[..at]), Err(OpenError::NoMatchingKey), "{at} bytes");
+            assert_eq!(
+                open(&ring, &receiver, &changed),
+                Err(OpenError::NoMatchingKey),
+                "byte {at}"
+            );
+            assert_eq!(
+                open(&ring, &receiver, &sealed[..at]),
+                Err(OpenError::NoMatchingKey),
+                "{at} bytes"
+            );
         }
         assert_eq!(open(&ring, &receiver, &sealed), Ok(b"ping".to_vec()));
         assert_eq!(open(&ring, &receiver, &sealed), Err(OpenError::Replayed));
@@ -179,7 +196,10 @@ mod tests {
             }
         }
         let sealed = seal(&steps[0], &PacketReplayGuard::default(), b"x");
-        assert_eq!(open(&steps[3], &PacketReplayGuard::default(), &sealed), Err(OpenError::NoMatchingKey));
+        assert_eq!(
+            open(&steps[3], &PacketReplayGuard::default(), &sealed),
+            Err(OpenError::NoMatchingKey)
+        );
     }
 
     #[test]

@@ -1,11 +1,15 @@
-//! The bounded send buffer of a link: a queue of byte slices, called parts, that are written with vectored I/O.
+//! The bounded send buffer of a link: a queue of byte slices, called parts, that are written with
+//! vectored I/O.
 //!
 //! ```text
 //!  send() --> [ queued ] --split off--> [ part | part | part ] --one vectored write--> socket
 //!     `--- the record of a large entry ------------^
 //! ```
 //!
-//! `send` only appends. So all messages that are sent before the task yields leave in one write, and `queued` keeps growing while a write waits for the socket. A large log entry is not copied: its part shares the entry's memory. It still counts against the limit, because the log may drop the entry in the meantime, and this buffer then keeps it alive.
+//! `send` only appends. So all messages that are sent before the task yields leave in one write,
+//! and `queued` keeps growing while a write waits for the socket. A large log entry is not copied:
+//! its part shares the entry's memory. It still counts against the limit, because the log may drop
+//! the entry in the meantime, and this buffer then keeps it alive.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,23 +21,27 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use super::connection::{PeerConnectionError, PeerConnection};
+use super::connection::{PeerConnection, PeerConnectionError};
 use super::frame::{self, KEEPALIVE, MIN_ZERO_COPY_BYTES};
 use crate::runtime::wait::WakeSignal;
 use crate::types::Entry;
 
-/// The most bytes that wait for a slow peer before messages are dropped. Below this limit, a message is always queued whole, so the buffer holds at most this plus one frame.
+/// The most bytes that wait for a slow peer before messages are dropped. Below this limit, a
+/// message is always queued whole, so the buffer holds at most this plus one frame.
 pub const MAX_LINK_BUFFER_BYTES: usize = 32 << 20;
 
-/// A buffer of copied messages up to this size is reused after its write. A larger one is freed, so that one burst does not hold memory forever.
+/// A buffer of copied messages up to this size is reused after its write. A larger one is freed, so
+/// that one burst does not hold memory forever.
 const KEPT_BUFFER_BYTES: usize = 2 << 20;
 
 /// The most slices in one vectored write.
 const MAX_WRITTEN_PARTS: usize = 64;
 
-/// A link counts as busy once it has this many bytes written or queued within one keepalive interval. At 10 Mbit/s, they take 100 ms.
+/// A link counts as busy once it has this many bytes written or queued within one keepalive
+/// interval. At 10 Mbit/s, they take 100 ms.
 const BUSY_BYTES: usize = 128 << 10;
-/// The number of keepalive intervals for which a link stays busy after such a write, because the kernel's buffer may still hold the bytes.
+/// The number of keepalive intervals for which a link stays busy after such a write, because the
+/// kernel's buffer may still hold the bytes.
 const BUSY_INTERVALS: u32 = 5;
 
 /// The send buffer of a link. Closed and empty while the link is down.
@@ -68,7 +76,8 @@ pub(super) enum PushOutcome {
     Queued,
     /// The link is down, so the message was dropped.
     Down,
-    /// The buffer is full, so the message was dropped. It is the first drop since the buffer was last drained.
+    /// The buffer is full, so the message was dropped. It is the first drop since the buffer was
+    /// last drained.
     DroppedFirst,
     /// The buffer is still full, so the message was dropped.
     Dropped,
@@ -91,7 +100,8 @@ impl LinkSendBuffer {
         self.filled.lower();
     }
 
-    /// Queues a message. It consists of the bytes that `write` appends, followed by the entries that `write` returns, and must not be empty.
+    /// Queues a message. It consists of the bytes that `write` appends, followed by the entries
+    /// that `write` returns, and must not be empty.
     pub(super) fn push<'a>(&self, write: impl FnOnce(&mut BytesMut) -> &'a [Entry]) -> PushOutcome {
         let mut buffers = self.buffers.borrow_mut();
         if !buffers.open {
@@ -113,13 +123,15 @@ impl LinkSendBuffer {
         PushOutcome::Queued
     }
 
-    /// Returns whether the link carries so much data that a new message may be delayed behind earlier ones.
+    /// Returns whether the link carries so much data that a new message may be delayed behind
+    /// earlier ones.
     pub(super) fn is_busy(&self) -> bool {
         self.busy_intervals.get() > 0
             || self.written_bytes.get() + self.buffers.borrow().len() >= BUSY_BYTES
     }
 
-    /// Queues a keepalive, unless bytes were written since the last call or are waiting. Also updates the busy state, so call it once per keepalive interval.
+    /// Queues a keepalive, unless bytes were written since the last call or are waiting. Also
+    /// updates the busy state, so call it once per keepalive interval.
     pub(super) fn keep_alive(&self) {
         let written_bytes = self.written_bytes.take();
         self.busy_intervals.update(|left| match written_bytes {
@@ -150,7 +162,10 @@ impl LinkSendBuffer {
     ///
     /// # Errors
     /// When the connection broke.
-    pub(super) async fn flush(&self, connection: &PeerConnection) -> Result<(), PeerConnectionError> {
+    pub(super) async fn flush(
+        &self,
+        connection: &PeerConnection,
+    ) -> Result<(), PeerConnectionError> {
         poll_fn(|cx| self.poll_flush(cx, connection)).await
     }
 
@@ -198,7 +213,8 @@ impl SendBufferState {
         self.parts.push_back(part);
     }
 
-    /// Moves `queued` into `parts`, if the next vectored write can take another slice. Returns true if there are bytes to write.
+    /// Moves `queued` into `parts`, if the next vectored write can take another slice. Returns true
+    /// if there are bytes to write.
     fn refill(&mut self) -> bool {
         if self.parts.len() < MAX_WRITTEN_PARTS {
             self.end_part();
@@ -323,7 +339,10 @@ mod tests {
         let send_buffer = LinkSendBuffer::default();
         send_buffer.open();
         let large = frame::MAX_FRAME_BYTES;
-        assert_eq!([push(&send_buffer, large), push(&send_buffer, large)], [PushOutcome::Queued; 2]);
+        assert_eq!(
+            [push(&send_buffer, large), push(&send_buffer, large)],
+            [PushOutcome::Queued; 2]
+        );
         assert_eq!(push(&send_buffer, 1), PushOutcome::DroppedFirst);
         assert_eq!(push(&send_buffer, 1), PushOutcome::Dropped);
         assert!(send_buffer.buffers.borrow().len() <= MAX_LINK_BUFFER_BYTES + large);
@@ -338,6 +357,10 @@ mod tests {
         assert_eq!(send_buffer.buffers.borrow().len(), 0, "bytes left a moment ago");
         send_buffer.keep_alive();
         send_buffer.keep_alive();
-        assert_eq!(send_buffer.buffers.borrow().queued[..], KEEPALIVE, "one keepalive waits, not two");
+        assert_eq!(
+            send_buffer.buffers.borrow().queued[..],
+            KEEPALIVE,
+            "one keepalive waits, not two"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The interface of the peer transport: starts and stops it, and queues the server's outgoing messages and packets.
+//! The interface of the peer transport: starts and stops it, and queues the server's outgoing
+//! messages and packets.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -16,9 +17,9 @@ use super::events::PeerEvents;
 use super::hello::ConnectionPurpose;
 use super::links::PeerLinkTable;
 use super::local::{LocalNode, spawn_later};
-use super::resolver::PeerResolver;
 use super::port;
 use super::push_pull::{self, MAX_OUTGOING_PUSH_PULLS};
+use super::resolver::PeerResolver;
 use super::retry::AddressLogLimiters;
 use super::seal::PacketReplayGuard;
 use super::tunnel::GossipTunnels;
@@ -26,7 +27,7 @@ use crate::rpc::host_addresses::HostAddresses;
 use crate::rpc::stream::ListenerScheme;
 use crate::rpc::tls::TlsContext;
 use crate::runtime::{StreamAddress, StreamListener, TaskHandle, UdpSocket, wait};
-use crate::types::{ClusterId, Entry, NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, ClusterId, Entry, NodeId};
 
 /// The time to send queued packets at shutdown.
 const PACKET_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -45,7 +46,8 @@ pub struct PeerConfig {
     pub seed: u64,
     /// `None` for plaintext.
     pub tls: Option<Arc<TlsContext>>,
-    /// If set, gossip packets go through TCP tunnels instead of UDP, and peers send their replies to this address.
+    /// If set, gossip packets go through TCP tunnels instead of UDP, and peers send their replies
+    /// to this address.
     pub tunnel_from: Option<String>,
 }
 
@@ -75,7 +77,8 @@ pub struct PeerTransport {
     local: Rc<LocalNode>,
     addr: Option<SocketAddr>,
     links: Rc<PeerLinkTable>,
-    /// The second link to each peer whose first link has been busy. It carries only urgent messages.
+    /// The second link to each peer whose first link has been busy. It carries only urgent
+    /// messages.
     urgent_links: Rc<PeerLinkTable>,
     acceptor: Rc<PeerAcceptor>,
     packets: Rc<PacketQueue>,
@@ -102,7 +105,8 @@ impl PeerTransport {
         config: PeerConfig,
         events: Rc<dyn PeerEvents>,
     ) -> Result<PeerTransport, PeerError> {
-        let listen = |(addr, scheme): &(StreamAddress, ListenerScheme)| Ok((listen(addr)?, *scheme));
+        let listen =
+            |(addr, scheme): &(StreamAddress, ListenerScheme)| Ok((listen(addr)?, *scheme));
         let listeners = config.listeners.iter().map(listen).collect::<Result<Vec<_>, _>>()?;
         let addr = listeners.iter().find_map(|(listener, _)| listener.addr().as_ip());
         let socket = addr.map(bind_udp).transpose()?;
@@ -185,7 +189,8 @@ impl PeerTransport {
         self.links.set(id, addr);
     }
 
-    /// Removes the link to server `id`. The link first sends its queued messages, for at most a second.
+    /// Removes the link to server `id`. The link first sends its queued messages, for at most a
+    /// second.
     pub fn remove_peer(&self, id: NodeId) {
         self.urgent_links.remove(id);
         self.links.remove(id);
@@ -196,11 +201,15 @@ impl PeerTransport {
         self.local.timeout.set(Duration::from_millis(timing.link_ms()));
     }
 
-    /// Queues a message of 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES) for server `to`. All messages that are queued before the calling task yields leave in one write.
+    /// Queues a message of 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES) for server
+    /// `to`. All messages that are queued before the calling task yields leave in one write.
     ///
-    /// `write` appends the first part of the message to the link's buffer, and must not change earlier bytes. It returns the log entries that form the rest of the message, so that large ones need no copy.
+    /// `write` appends the first part of the message to the link's buffer, and must not change
+    /// earlier bytes. It returns the log entries that form the rest of the message, so that large
+    /// ones need no copy.
     ///
-    /// Returns false if the link is down or its buffer is full. The message is then dropped, and `write` is not called. True does not guarantee delivery.
+    /// Returns false if the link is down or its buffer is full. The message is then dropped, and
+    /// `write` is not called. True does not guarantee delivery.
     ///
     /// # Panics
     /// When the message is empty or over the limit, or `write` calls the transport.
@@ -208,7 +217,8 @@ impl PeerTransport {
         self.links.send(to, write)
     }
 
-    /// Queues a message as `send` does, but allows it to overtake earlier ones. If the link is busy, the message takes a second connection to the peer, once that is up.
+    /// Queues a message as `send` does, but allows it to overtake earlier ones. If the link is
+    /// busy, the message takes a second connection to the peer, once that is up.
     pub fn send_urgent<'a>(
         &self,
         to: NodeId,
@@ -221,8 +231,8 @@ impl PeerTransport {
         is_busy && self.urgent_links.send(to, &write) || self.links.send(to, write)
     }
 
-    /// Queues a packet. Drops it if [`MAX_QUEUED_PACKETS`](crate::rpc::peer::MAX_QUEUED_PACKETS) are waiting,
-    /// or `to` does not resolve.
+    /// Queues a packet. Drops it if [`MAX_QUEUED_PACKETS`](crate::rpc::peer::MAX_QUEUED_PACKETS)
+    /// are waiting, or `to` does not resolve.
     ///
     /// # Panics
     /// When the packet is over [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES).
@@ -236,7 +246,8 @@ impl PeerTransport {
         let local = Rc::clone(&self.local);
         let packets = Rc::clone(&self.packets);
         spawn_later(async move {
-            // A failed lookup is not logged here, because links and push-pulls to the same name log it.
+            // A failed lookup is not logged here, because links and push-pulls to the same name log
+            // it.
             if let Ok(addrs) = local.resolver.resolve(&to).await {
                 packets.push(addrs, bytes);
             }
@@ -244,7 +255,8 @@ impl PeerTransport {
         .detach();
     }
 
-    /// Starts a push-pull (gossip's full state exchange) with the server at `to`. Its result, success or failure, is always reported to `push_pull_reply`.
+    /// Starts a push-pull (gossip's full state exchange) with the server at `to`. Its result,
+    /// success or failure, is always reported to `push_pull_reply`.
     pub fn push_pull(&self, to: String, body: Bytes) {
         let local = Rc::clone(&self.local);
         let in_flight = Rc::clone(&self.outgoing_push_pulls);
@@ -274,7 +286,8 @@ impl PeerTransport {
     pub async fn shutdown(&self) {
         let Some(tasks) = self.tasks.take() else { return };
 
-        // Keep the UDP sockets open for the last packets. Some are owned by the receiving tasks, which are cancelled next.
+        // Keep the UDP sockets open for the last packets. Some are owned by the receiving tasks,
+        // which are cancelled next.
         let _sockets = tasks.sockets.map(|sockets| sockets.usable());
         for task in tasks.receiving {
             task.cancel().await;

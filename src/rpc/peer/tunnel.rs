@@ -1,11 +1,13 @@
-//! Carries gossip packets over TCP instead of UDP. Servers that are configured with etcd's flags need that: they have no shared gossip key, and their firewalls may block UDP.
+//! Carries gossip packets over TCP instead of UDP. Servers that are configured with etcd's flags
+//! need that: they have no shared gossip key, and their firewalls may block UDP.
 //!
 //! ```text
 //!   dialer    --hello-->             --its own address---->  --packet-->  --packet--> ...
 //!   acceptor            <--response--                  <--keepalives--
 //! ```
 //!
-//! The first packet for an address opens a tunnel to it. Like UDP, a tunnel may lose packets: those that are queued when it breaks, and those that exceed its queue limit.
+//! The first packet for an address opens a tunnel to it. Like UDP, a tunnel may lose packets: those
+//! that are queued when it breaks, and those that exceed its queue limit.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, BytesMut};
 use futures_lite::future::or;
 
-use super::connection::{PeerConnectionError, PeerConnection};
+use super::connection::{PeerConnection, PeerConnectionError};
 use super::datagram::MAX_PACKET_BYTES;
 use super::dial::dial_peer;
 use super::frame;
@@ -33,7 +35,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// The outgoing tunnels.
 pub(super) struct GossipTunnels {
     local: Rc<LocalNode>,
-    /// This server's advertised address. It is the first frame of each tunnel, so that the receiver can reply.
+    /// This server's advertised address. It is the first frame of each tunnel, so that the receiver
+    /// can reply.
     sender: String,
     open: RefCell<BTreeMap<String, Rc<GossipTunnel>>>,
     /// Raised whenever a tunnel has ended.
@@ -76,13 +79,15 @@ impl GossipTunnels {
         }
 
         let (frames, filled) = Default::default();
-        let tunnel = Rc::new(GossipTunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
+        let tunnel =
+            Rc::new(GossipTunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
         self.open.borrow_mut().insert(to.clone(), Rc::clone(&tunnel));
 
         let tunnels = Rc::clone(self);
         let served = Rc::clone(&tunnel);
         spawn_later(async move {
-            // Log at debug level only, because links and push-pulls to this address warn about the same causes.
+            // Log at debug level only, because links and push-pulls to this address warn about the
+            // same causes.
             if let Err(cause) = tunnels.run(&to, &served).await {
                 tracing::debug!(%to, %cause, "a tunnel for gossip ended");
             }
@@ -121,8 +126,10 @@ impl GossipTunnels {
             Ok(())
         };
 
-        or(or(write, read), async { Err(connection.monitor_liveness(&self.local.timeout, keep_alive).await) })
-            .await
+        or(or(write, read), async {
+            Err(connection.monitor_liveness(&self.local.timeout, keep_alive).await)
+        })
+        .await
     }
 }
 
@@ -141,7 +148,10 @@ impl GossipTunnel {
 }
 
 /// Passes the packets of an accepted tunnel to the server, until the tunnel breaks.
-pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), PeerConnectionError> {
+pub(super) async fn serve(
+    local: &LocalNode,
+    connection: &PeerConnection,
+) -> Result<(), PeerConnectionError> {
     connection.set_frame_limit(MAX_PACKET_BYTES);
     let read = async {
         let sender = connection.next_frame().await?;
@@ -154,6 +164,8 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
             }
         }
     };
-    or(read, async { Err(connection.monitor_liveness(&local.timeout, || connection.send_keepalive()).await) })
-        .await
+    or(read, async {
+        Err(connection.monitor_liveness(&local.timeout, || connection.send_keepalive()).await)
+    })
+    .await
 }

@@ -1,6 +1,9 @@
 //! Chooses the key exchange group for an incoming TLS connection.
 //!
-//! A rustls server ranks the groups by itself: post-quantum groups first, then P-384, then the others. Most clients without a post-quantum group offer P-384, but send a key share only for X25519. Choosing P-384 would cost them a second round trip, and the server more CPU time. So P-384 is enabled only for a client that offers no cheaper curve.
+//! A rustls server ranks the groups by itself: post-quantum groups first, then P-384, then the
+//! others. Most clients without a post-quantum group offer P-384, but send a key share only for
+//! X25519. Choosing P-384 would cost them a second round trip, and the server more CPU time. So
+//! P-384 is enabled only for a client that offers no cheaper curve.
 
 use std::sync::Arc;
 
@@ -28,8 +31,12 @@ impl AcceptConfigs {
         })
     }
 
-    /// Chooses a configuration by the groups in the ClientHello, and continues the handshake with it.
-    pub(crate) fn accept_hello(&self, hello: Accepted) -> Result<Connection, (Error, AcceptedAlert)> {
+    /// Chooses a configuration by the groups in the ClientHello, and continues the handshake with
+    /// it.
+    pub(crate) fn accept_hello(
+        &self,
+        hello: Accepted,
+    ) -> Result<Connection, (Error, AcceptedAlert)> {
         let offered = hello.client_hello().named_groups().unwrap_or_default();
         let has_cheap_curve =
             offered.iter().any(|group| matches!(group, NamedGroup::X25519 | NamedGroup::secp256r1));

@@ -20,7 +20,8 @@ pub const CA_DAYS: u32 = 3650;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Creates an ECDSA key on P-256. rcgen's default is P-384, whose handshakes are several times slower.
+/// Creates an ECDSA key on P-256. rcgen's default is P-384, whose handshakes are several times
+/// slower.
 pub(super) fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
@@ -39,7 +40,8 @@ pub struct CertificateSubject {
     pub common_name: String,
     /// DNS names and IP addresses.
     pub hosts: Vec<String>,
-    /// True for a member, whose certificate is valid for serving (`serverAuth`) as well as for dialing (`clientAuth`).
+    /// True for a member, whose certificate is valid for serving (`serverAuth`) as well as for
+    /// dialing (`clientAuth`).
     pub is_member: bool,
 }
 
@@ -52,7 +54,11 @@ impl CertificateAuthority {
         CertificateAuthority::with_key(common_name, new_key()?, CA_DAYS)
     }
 
-    pub(super) fn with_key(common_name: &str, key: KeyPair, days: u32) -> Result<CertificateAuthority, Error> {
+    pub(super) fn with_key(
+        common_name: &str,
+        key: KeyPair,
+        days: u32,
+    ) -> Result<CertificateAuthority, Error> {
         let mut params = parameters(common_name, &[], days)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -66,13 +72,15 @@ impl CertificateAuthority {
         self.trusted.clone()
     }
 
-    /// Returns a new certificate for both `serverAuth` and `clientAuth`, and its key, in PEM. `names` are DNS names and IP addresses.
+    /// Returns a new certificate for both `serverAuth` and `clientAuth`, and its key, in PEM.
+    /// `names` are DNS names and IP addresses.
     ///
     /// # Errors
     /// When a name is invalid.
     pub fn sign(&self, common_name: &str, names: &[&str]) -> Result<(String, String), Error> {
         let hosts = names.iter().map(|name| (*name).to_owned()).collect();
-        let subject = CertificateSubject { common_name: common_name.to_owned(), hosts, is_member: true };
+        let subject =
+            CertificateSubject { common_name: common_name.to_owned(), hosts, is_member: true };
         let key = new_key()?;
         Ok((self.certify(&subject, &key, CERTIFICATE_DAYS)?.pem(), key.serialize_pem()))
     }
@@ -128,7 +136,8 @@ pub(super) fn parameters(
     params.not_before = now - HOUR;
     params.not_after = now + HOUR * 24 * days;
 
-    // Use a random serial number. rcgen would derive it from the key, so a renewal, which keeps the key, would repeat it.
+    // Use a random serial number. rcgen would derive it from the key, so a renewal, which keeps the
+    // key, would repeat it.
     params.serial_number = Some(SerialNumber::from_slice(&random::<16>()));
     Ok(params)
 }

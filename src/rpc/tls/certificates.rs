@@ -1,4 +1,5 @@
-//! Makes certificates and keys: for `mokv tls` and `mokv dev --tls`, for etcd's `--auto-tls`, and for tests.
+//! Makes certificates and keys: for `mokv tls` and `mokv dev --tls`, for etcd's `--auto-tls`, and
+//! for tests.
 
 use std::fs;
 use std::io::{self, Write};
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 
-pub use super::authority::{CertificateAuthority, CA_DAYS, CERTIFICATE_DAYS, CertificateSubject};
+pub use super::authority::{CA_DAYS, CERTIFICATE_DAYS, CertificateAuthority, CertificateSubject};
 use super::authority::{new_key, parameters};
 use super::config::{NamedFile, PeerRule, TlsConfig};
 use super::folders::CA_KEY;
@@ -15,10 +16,12 @@ pub use super::folders::{CaFolder, MEMBER_FILES, certifies_host, gossip_key, sub
 use super::pem;
 use crate::runtime::private;
 
-/// The default DNS name that marks a certificate as a member's. Clients' certificates must not have it.
+/// The default DNS name that marks a certificate as a member's. Clients' certificates must not have
+/// it.
 pub const PEER_NAME: &str = "peer.mokv";
 
-/// Returns the peer TLS configuration for a cluster on this machine, with its files and its CA in `dir`. Creates all files if any is missing, and renews a certificate that expires soon.
+/// Returns the peer TLS configuration for a cluster on this machine, with its files and its CA in
+/// `dir`. Creates all files if any is missing, and renews a certificate that expires soon.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -34,11 +37,13 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
         }
 
         for name in MEMBER_FILES {
-            // The files only work as a set, so remove the remaining ones. If a removal fails, the next step reports the file that is in the way.
+            // The files only work as a set, so remove the remaining ones. If a removal fails, the
+            // next step reports the file that is in the way.
             let _ = fs::remove_file(dir.join(name));
         }
         let hosts = ["localhost", "127.0.0.1", "::1", PEER_NAME].map(str::to_owned).to_vec();
-        let subject = CertificateSubject { common_name: "mokv dev".to_owned(), hosts, is_member: true };
+        let subject =
+            CertificateSubject { common_name: "mokv dev".to_owned(), hosts, is_member: true };
         ca.create(CA_DAYS).map_err(io::Error::other)?;
         ca.issue(dir, &subject, CERTIFICATE_DAYS).map_err(io::Error::other)?;
     } else if let Ok((subject, true)) = subject_in(dir)
@@ -52,9 +57,13 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
     Ok(TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() })
 }
 
-/// Creates the self-signed certificate and key for etcd's `--auto-tls`, unless they exist. Returns the configuration with the files to use.
+/// Creates the self-signed certificate and key for etcd's `--auto-tls`, unless they exist. Returns
+/// the configuration with the files to use.
 ///
-/// Scripts read these files both at etcd's paths and at the paths of `preferred_pair`, so the pair is copied from either place to the other. Files that etcd has left behind are not replaced. But their key is on the curve P-521, which makes each handshake slow and which some clients lack, so the server then generates and uses a separate pair.
+/// Scripts read these files both at etcd's paths and at the paths of `preferred_pair`, so the pair
+/// is copied from either place to the other. Files that etcd has left behind are not replaced. But
+/// their key is on the curve P-521, which makes each handshake slow and which some clients lack, so
+/// the server then generates and uses a separate pair.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -64,7 +73,8 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
     let copy_marker = |pair: &[PathBuf; 2]| pair[0].with_extension("is-copy");
 
     match (exists(&etcd_pair), &tls.preferred_pair) {
-        // The preferred pair is only a copy, and an operator has deleted the original to renew it. Generate a new pair.
+        // The preferred pair is only a copy, and an operator has deleted the original to renew it.
+        // Generate a new pair.
         (false, Some(pair)) if copy_marker(pair).exists() => {
             generate(pair, &tls.hosts, years).and_then(|()| copy_pair(pair, &etcd_pair))?;
         }
@@ -78,14 +88,16 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
 
     let missing = tls.preferred_pair.as_ref().filter(|pair| !exists(pair));
     let copy = |pair| copy_pair(&etcd_pair, pair).and_then(|()| fs::write(copy_marker(pair), ""));
-    // Only warn: the copy is just for scripts, and a full disk must not keep a member from starting.
+    // Only warn: the copy is just for scripts, and a full disk must not keep a member from
+    // starting.
     if let Some(Err(error)) = missing.map(copy) {
         tracing::warn!(%error, "cannot copy the certificate to `auto-tls`");
     }
     Ok(in_use(tls))
 }
 
-/// Returns the configuration with `preferred_pair` as its certificate and key, if those files exist.
+/// Returns the configuration with `preferred_pair` as its certificate and key, if those files
+/// exist.
 #[must_use]
 pub fn in_use(tls: &TlsConfig) -> TlsConfig {
     let mut tls = tls.clone();
@@ -118,7 +130,8 @@ fn copy_pair([cert, key]: &[PathBuf; 2], to: &[PathBuf; 2]) -> io::Result<()> {
 
 fn write_pair([cert_file, key_file]: &[PathBuf; 2], cert: &str, key: &str) -> io::Result<()> {
     private::ensure_dir(cert_file.parent().unwrap_or(cert_file))?;
-    // Write the key first, and rename the certificate into place last. After a crash, the certificate exists only if the pair is complete.
+    // Write the key first, and rename the certificate into place last. After a crash, the
+    // certificate exists only if the pair is complete.
     let temp_file = cert_file.with_extension("part");
     write_secret(key_file, key)?;
     write_secret(&temp_file, cert)?;
@@ -176,7 +189,8 @@ mod tests {
         let files = |name: &str| ["crt", "key"].map(|it| dir.path().join(name).join(it));
         let read = |pair: [PathBuf; 2]| pair.map(|file| fs::read_to_string(file).unwrap());
         let start = |etcd_pair, preferred| {
-            let [cert, key] = files(etcd_pair).map(|path| NamedFile { path, ..NamedFile::default() });
+            let [cert, key] =
+                files(etcd_pair).map(|path| NamedFile { path, ..NamedFile::default() });
             let self_signed_years = Some(1);
             let preferred_pair = Some(files(preferred));
             let tls =

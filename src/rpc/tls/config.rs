@@ -1,4 +1,5 @@
-//! The TLS settings for either the client port or the peer port. Both `mokv serve` and `mokv etcd` translate their flags into them.
+//! The TLS settings for either the client port or the peer port. Both `mokv serve` and `mokv etcd`
+//! translate their flags into them.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -23,17 +24,24 @@ pub struct TlsConfig {
     pub dial_cert: NamedFile,
     /// The key of `dial_cert`.
     pub dial_key: NamedFile,
-    /// The trusted CAs. The file may also hold the other end's own certificate, which is then trusted directly.
+    /// The trusted CAs. The file may also hold the other end's own certificate, which is then
+    /// trusted directly.
     pub trusted_ca: NamedFile,
     /// A revocation list, in DER or PEM. As in etcd, only its serial numbers are used.
     pub crl: NamedFile,
-    /// The gossip keys, one per line: 32 bytes in base64. The first key encrypts, and all keys can decrypt.
+    /// The gossip keys, one per line: 32 bytes in base64. The first key encrypts, and all keys can
+    /// decrypt.
     pub gossip_keys: NamedFile,
-    /// If set, the server generates a self-signed `cert` and `key` when they are missing, valid for this many years.
+    /// If set, the server generates a self-signed `cert` and `key` when they are missing, valid for
+    /// this many years.
     pub self_signed_years: Option<u16>,
-    /// The paths of a self-signed certificate and key that replace `cert` and `key` if they exist. The key that etcd leaves at the usual paths is on the curve P-521, which is slow and which some clients lack.
+    /// The paths of a self-signed certificate and key that replace `cert` and `key` if they exist.
+    /// The key that etcd leaves at the usual paths is on the curve P-521, which is slow and which
+    /// some clients lack.
     pub preferred_pair: Option<[PathBuf; 2]>,
-    /// The DNS names and IP addresses to put into a self-signed certificate. For the peer port, the list also has the hosts of the other members, against which a peer's wildcard certificate is matched.
+    /// The DNS names and IP addresses to put into a self-signed certificate. For the peer port, the
+    /// list also has the hosts of the other members, against which a peer's wildcard certificate is
+    /// matched.
     pub hosts: Vec<String>,
 
     /// If true, a client without a certificate is accepted even though a CA is configured.
@@ -46,7 +54,8 @@ pub struct TlsConfig {
     pub peer_rule: PeerRule,
     /// If true, the common name of a client's certificate authenticates the client as that user.
     pub common_name_is_user: bool,
-    /// The common names of the clients that may change the membership or transfer the leadership, besides the members themselves. With `None`, only access control restricts those calls.
+    /// The common names of the clients that may change the membership or transfer the leadership,
+    /// besides the members themselves. With `None`, only access control restricts those calls.
     pub admin_names: Option<Vec<String>>,
 
     /// Disables TLS 1.2.

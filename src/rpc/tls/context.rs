@@ -1,4 +1,5 @@
-//! Loads the certificates and keys for the client port or the peer port, builds the rustls configurations from them, and reloads them when the files change.
+//! Loads the certificates and keys for the client port or the peer port, builds the rustls
+//! configurations from them, and reloads them when the files change.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -40,11 +41,13 @@ pub struct TlsContext {
     /// The protocols that a handshake may choose, by their ALPN names.
     protocols: &'static [&'static [u8]],
     current: Mutex<Arc<TlsMaterial>>,
-    /// The hosts of the cluster's members. A peer's wildcard certificate is matched against them, as well as against `config.hosts`.
+    /// The hosts of the cluster's members. A peer's wildcard certificate is matched against them,
+    /// as well as against `config.hosts`.
     member_hosts: Mutex<BTreeSet<String>>,
 }
 
-/// The contents of the TLS files, and the configurations that are built from them. A reload replaces it as a whole.
+/// The contents of the TLS files, and the configurations that are built from them. A reload
+/// replaces it as a whole.
 struct TlsMaterial {
     files: [Vec<u8>; 7],
     chain: Vec<CertificateDer<'static>>,
@@ -60,8 +63,12 @@ impl TlsContext {
     /// Reads all files.
     ///
     /// # Errors
-    /// When a file cannot be read or does not match the others. The message has the problem and how to fix it.
-    pub fn load(config: TlsConfig, protocols: &'static [&'static [u8]]) -> Result<TlsContext, String> {
+    /// When a file cannot be read or does not match the others. The message has the problem and how
+    /// to fix it.
+    pub fn load(
+        config: TlsConfig,
+        protocols: &'static [&'static [u8]],
+    ) -> Result<TlsContext, String> {
         let current = Mutex::new(Arc::new(TlsMaterial::new(&config, protocols, read(&config)?)?));
         Ok(TlsContext { config, protocols, current, member_hosts: Mutex::default() })
     }
@@ -69,10 +76,13 @@ impl TlsContext {
     /// Replaces the members' addresses, against which wildcard certificates of peers are matched.
     pub(crate) fn set_members(&self, addrs: impl IntoIterator<Item = String>) {
         let hosts = addrs.into_iter().filter_map(|addr| Some(host_and_port(&addr)?.0.to_owned()));
-        *self.member_hosts.lock().expect("no code panics while it holds this lock") = hosts.collect();
+        *self.member_hosts.lock().expect("no code panics while it holds this lock") =
+            hosts.collect();
     }
 
-    /// Returns the reason why peers that dial this server at `host` would reject its certificate, or `None` if they may accept it. An unknown CA is not reported, because the peers may trust other CAs than this server does.
+    /// Returns the reason why peers that dial this server at `host` would reject its certificate,
+    /// or `None` if they may accept it. An unknown CA is not reported, because the peers may trust
+    /// other CAs than this server does.
     pub fn rejection_by_peers(&self, host: Option<&str>) -> Option<String> {
         let config = &self.config;
         let current = self.current();
@@ -83,13 +93,16 @@ impl TlsContext {
 
         let own = DecodedCertificate::parse(&current.chain[0]).ok()?;
         let host = host?;
-        // Peers also accept a certificate whose names resolve to the dialed address, or whose addresses the dialed name resolves to. That cannot be ruled out here.
+        // Peers also accept a certificate whose names resolve to the dialed address, or whose
+        // addresses the dialed name resolves to. That cannot be ruled out here.
         let may_resolve = own.dns_names().next().is_some()
             || own.has_addresses() && host.parse::<IpAddr>().is_err();
         let is_checked =
             config.trusted_ca.is_given() && !matches!(config.peer_rule, PeerRule::Name(_));
         (is_checked && !own.is_valid_for(host) && !may_resolve).then(|| {
-            config.cert.error_message(format!("peers would refuse it; add {host} to its subjectAltName"))
+            config
+                .cert
+                .error_message(format!("peers would refuse it; add {host} to its subjectAltName"))
         })
     }
 
@@ -113,7 +126,9 @@ impl TlsContext {
         Arc::clone(&self.current().accept)
     }
 
-    /// Begins the TLS handshake with a peer at `host`. The handshake does not check the names in the peer's certificate. [`TlsContext::is_peer`] does that afterwards, because it may need a DNS lookup.
+    /// Begins the TLS handshake with a peer at `host`. The handshake does not check the names in
+    /// the peer's certificate. [`TlsContext::is_peer`] does that afterwards, because it may need a
+    /// DNS lookup.
     pub(crate) fn dial(&self, host: Option<&str>) -> Connection {
         let name = match &self.config.peer_rule {
             PeerRule::Name(name) => Some(name.as_str()),
@@ -130,7 +145,9 @@ impl TlsContext {
         self.current().key_ring.clone()
     }
 
-    /// Returns whether a verified certificate belongs to a member, by the configured peer rule. `ip` is the remote address. `dialed_host` is set if this server has dialed the connection. For a Unix socket, both are `None`.
+    /// Returns whether a verified certificate belongs to a member, by the configured peer rule.
+    /// `ip` is the remote address. `dialed_host` is set if this server has dialed the connection.
+    /// For a Unix socket, both are `None`.
     pub(crate) async fn is_peer(
         &self,
         presented: Option<CertificateDer<'static>>,
@@ -138,7 +155,9 @@ impl TlsContext {
         dialed_host: Option<&str>,
     ) -> bool {
         let TlsConfig { trusted_ca, peer_rule, .. } = &self.config;
-        let Some(presented) = presented.as_ref().and_then(|der| DecodedCertificate::parse(der).ok()) else {
+        let Some(presented) =
+            presented.as_ref().and_then(|der| DecodedCertificate::parse(der).ok())
+        else {
             return !trusted_ca.is_given();
         };
 
@@ -151,32 +170,40 @@ impl TlsContext {
 
         let is_named = match dialed_host {
             Some(host) => presented.is_valid_for(host),
-            // Like etcd, accept an incoming peer whose certificate has no names or addresses at all, as a client-only certificate may.
+            // Like etcd, accept an incoming peer whose certificate has no names or addresses at
+            // all, as a client-only certificate may.
             None => presented.dns_names().next().is_none() && !presented.has_addresses(),
         };
         if is_named || presented.is_valid_for(&ip.to_string()) {
             return true;
         }
 
-        // The last resort is a DNS lookup: one of the certificate's names may resolve to the peer's address.
+        // The last resort is a DNS lookup: one of the certificate's names may resolve to the peer's
+        // address.
         let names = self.names_of(&presented);
         let resolves = move |name: String| {
-            (name, 0).to_socket_addrs().is_ok_and(|mut resolved| resolved.any(|addr| addr.ip() == ip))
+            (name, 0)
+                .to_socket_addrs()
+                .is_ok_and(|mut resolved| resolved.any(|addr| addr.ip() == ip))
         };
         lookup::on_a_thread(move || names.into_iter().any(resolves)).await.unwrap_or(false)
     }
 
-    /// Returns the names to resolve for a peer's certificate: the known hosts that it is valid for, which expands its wildcards, and its own DNS names.
+    /// Returns the names to resolve for a peer's certificate: the known hosts that it is valid for,
+    /// which expands its wildcards, and its own DNS names.
     fn names_of(&self, presented: &DecodedCertificate<'_>) -> Vec<String> {
-        let member_hosts = self.member_hosts.lock().expect("no code panics while it holds this lock");
-        let known =
-            member_hosts.iter().chain(self.config.hosts.iter().filter(|host| !member_hosts.contains(*host)));
+        let member_hosts =
+            self.member_hosts.lock().expect("no code panics while it holds this lock");
+        let known = member_hosts
+            .iter()
+            .chain(self.config.hosts.iter().filter(|host| !member_hosts.contains(*host)));
         let known = known.filter(|host| presented.is_valid_for(host)).cloned();
         let own = presented.dns_names().filter(|name| !name.starts_with('*')).map(str::to_owned);
         known.chain(own).take(MAX_RESOLVED_NAMES).collect()
     }
 
-    /// Returns whether a client with this verified certificate may change the members and the leader.
+    /// Returns whether a client with this verified certificate may change the members and the
+    /// leader.
     pub(crate) fn is_admin(&self, presented: Option<&CertificateDer<'_>>) -> bool {
         let Some(names) = &self.config.admin_names else { return true };
         presented.and_then(|der| DecodedCertificate::parse(der).ok()).is_some_and(|presented| {
@@ -185,17 +212,23 @@ impl TlsContext {
         })
     }
 
-    /// Returns the common name of a verified certificate, and whether that name authenticates a user.
+    /// Returns the common name of a verified certificate, and whether that name authenticates a
+    /// user.
     pub(crate) fn common_name(&self, presented: &CertificateDer<'_>) -> Option<(String, bool)> {
-        Some((DecodedCertificate::parse(presented).ok()?.common_name()?, self.config.common_name_is_user))
+        Some((
+            DecodedCertificate::parse(presented).ok()?.common_name()?,
+            self.config.common_name_is_user,
+        ))
     }
 
-    /// Returns whether the server is configured to generate a self-signed certificate if it has none.
+    /// Returns whether the server is configured to generate a self-signed certificate if it has
+    /// none.
     pub(crate) fn is_self_signed(&self) -> bool {
         self.config.self_signed_years.is_some()
     }
 
-    /// Reads the files again, and returns whether they have changed. Only new connections use the new contents. After an error, the earlier contents stay in use.
+    /// Reads the files again, and returns whether they have changed. Only new connections use the
+    /// new contents. After an error, the earlier contents stay in use.
     pub(crate) fn reload(&self) -> Result<bool, String> {
         let files = read(&self.config)?;
         if files == self.current().files {
@@ -232,7 +265,8 @@ impl TlsMaterial {
 
         let verifier = Arc::new(ChainVerifier::new(config, trusted_ca, crl)?);
         let key_ring = config.gossip_keys.is_given().then(|| KeyRing::parse(gossip_keys));
-        let key_ring = key_ring.transpose().map_err(|error| config.gossip_keys.error_message(error))?;
+        let key_ring =
+            key_ring.transpose().map_err(|error| config.gossip_keys.error_message(error))?;
         let own = DecodedCertificate::parse(&chain[0]);
         let own = own.map_err(|error| config.cert.error_message(pem::explain(&error.into())))?;
 
@@ -254,7 +288,9 @@ impl TlsMaterial {
 
         let mut dial = ClientConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&versions)
-            .map(|builder| builder.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier) as _))
+            .map(|builder| {
+                builder.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier) as _)
+            })
             .and_then(|builder| builder.with_client_auth_cert(dial_chain.clone(), dial_key))
             .map_err(|error| config.cert.error_message(error))?;
         dial.resumption = Resumption::disabled();
@@ -275,9 +311,12 @@ impl TlsMaterial {
         let material =
             TlsMaterial { files, chain, dial_chain, verifier, accept, dial, key_ring, lifetimes };
 
-        // Members that use a common peer name also share their CAs. So if this server cannot verify its own certificate, its peers cannot either.
+        // Members that use a common peer name also share their CAs. So if this server cannot verify
+        // its own certificate, its peers cannot either.
         if matches!(config.peer_rule, PeerRule::Name(_)) {
-            material.verify_own(config).map_err(|rejection| rejection_message(config, rejection))?;
+            material
+                .verify_own(config)
+                .map_err(|rejection| rejection_message(config, rejection))?;
         }
         Ok(material)
     }
@@ -313,7 +352,9 @@ fn rejection_message(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> 
 fn read(config: &TlsConfig) -> Result<[Vec<u8>; 7], String> {
     let read = |file: &NamedFile, read: fn(&Path) -> io::Result<Vec<u8>>| {
         let read = if file.is_given() { read(&file.path) } else { Ok(Vec::new()) };
-        read.map_err(|error| file.error_message(format!("{error}; give a file that this user can read")))
+        read.map_err(|error| {
+            file.error_message(format!("{error}; give a file that this user can read"))
+        })
     };
     Ok([
         read(&config.cert, pem::read)?,
@@ -342,7 +383,8 @@ fn identity(
     Ok((chain, key))
 }
 
-/// Returns the crypto provider. If `allowed` is not empty, only those cipher suites are enabled for TLS 1.2.
+/// Returns the crypto provider. If `allowed` is not empty, only those cipher suites are enabled for
+/// TLS 1.2.
 fn provider(allowed: &[String]) -> Result<CryptoProvider, String> {
     let mut provider = crypto_provider();
     if allowed.is_empty() {

@@ -1,6 +1,9 @@
-//! Checks the DER encoding of a certificate as strictly as Go's `crypto/x509`, which etcd uses, and only for the fields that Go parses. `x509-parser` is more lenient: it ignores the class of most tags, and silently ends a list at its first malformed item.
+//! Checks the DER encoding of a certificate as strictly as Go's `crypto/x509`, which etcd uses, and
+//! only for the fields that Go parses. `x509-parser` is more lenient: it ignores the class of most
+//! tags, and silently ends a list at its first malformed item.
 //!
-//! The expected structures follow RFC 5280, appendix A. They are constants, so they bound the depth of the recursion regardless of the input.
+//! The expected structures follow RFC 5280, appendix A. They are constants, so they bound the depth
+//! of the recursion regardless of the input.
 
 use DerShape::{Each, Items, One, Optional, Value};
 use x509_parser::extensions::X509Extension;
@@ -17,7 +20,8 @@ pub(super) const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const URI: u8 = 0x86;
 
-/// A pattern for the next DER elements. An element may have more contents after those that its pattern describes.
+/// A pattern for the next DER elements. An element may have more contents after those that its
+/// pattern describes.
 #[derive(Clone, Copy)]
 enum DerShape {
     /// An element with this tag, whose contents begin with these shapes.
@@ -34,7 +38,8 @@ enum DerShape {
 
 const ANY: DerShape = Value(|_, _| true);
 const ID: DerShape = Value(|tag, id| tag == OBJECT_ID && is_short_id(id));
-const NUMBER: DerShape = Value(|_, bytes| !matches!(bytes, [] | [0x80..=0xff, ..] | [0, 0..0x80, ..]));
+const NUMBER: DerShape =
+    Value(|_, bytes| !matches!(bytes, [] | [0x80..=0xff, ..] | [0, 0..0x80, ..]));
 const TIME: DerShape = Value(is_time);
 const NAME: DerShape = Items(SEQUENCE, &Items(SET, &One(SEQUENCE, &[ID, ANY])));
 const VALIDITY: DerShape = One(SEQUENCE, &[TIME, TIME]);
@@ -83,7 +88,8 @@ pub(super) fn has_valid_fields(mut der: &[u8]) -> bool {
     FIELDS.skip(&mut der).is_some()
 }
 
-/// Returns whether an extension has a valid OID, and a well-formed value if Go parses that extension.
+/// Returns whether an extension has a valid OID, and a well-formed value if Go parses that
+/// extension.
 pub(super) fn is_valid(extension: &X509Extension<'_>) -> bool {
     let mut value = extension.value;
     is_short_id(extension.oid.as_bytes())
@@ -129,7 +135,8 @@ impl DerShape {
     }
 }
 
-/// Advances `der` past an element with this tag, and returns its contents. As in `webpki`, the length must be encoded in its shortest form, and be below 64 KiB.
+/// Advances `der` past an element with this tag, and returns its contents. As in `webpki`, the
+/// length must be encoded in its shortest form, and be below 64 KiB.
 pub(super) fn contents<'a>(tag: u8, der: &mut &'a [u8]) -> Option<&'a [u8]> {
     let has_one_byte = tag & 0x1f != 0x1f;
     let (len, rest) = match der.strip_prefix(&[tag]).filter(|_| has_one_byte)? {

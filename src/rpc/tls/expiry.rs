@@ -7,7 +7,8 @@ use rustls::pki_types::CertificateDer;
 use super::verifier::ChainVerifier;
 use super::x509::DecodedCertificate;
 
-/// The earliest that a certificate counts as expiring soon: 90 days ahead. Without this cap, the last tenth of a CA's lifetime would keep an alert raised for a year.
+/// The earliest that a certificate counts as expiring soon: 90 days ahead. Without this cap, the
+/// last tenth of a CA's lifetime would keep an alert raised for a year.
 const MAX_WARNING_S: u64 = 90 * 24 * 60 * 60;
 
 /// The lifetimes of the certificates on which a server's connections depend, in Unix seconds.
@@ -19,13 +20,18 @@ pub(crate) struct CertificateLifetimes {
 }
 
 impl CertificateLifetimes {
-    pub(super) fn of(chains: [&[CertificateDer<'_>]; 2], verifier: &ChainVerifier) -> CertificateLifetimes {
+    pub(super) fn of(
+        chains: [&[CertificateDer<'_>]; 2],
+        verifier: &ChainVerifier,
+    ) -> CertificateLifetimes {
         let mut all = CertificateLifetimes::default();
         for chain in chains {
-            let chain = Vec::from_iter(chain.iter().filter_map(|der| DecodedCertificate::parse(der).ok()));
+            let chain =
+                Vec::from_iter(chain.iter().filter_map(|der| DecodedCertificate::parse(der).ok()));
             all.own.extend(chain.first().map(DecodedCertificate::lifetime));
 
-            // Skip a self-signed root in the chain. The trusted file may have a renewed copy of it, whose dates are the ones that apply.
+            // Skip a self-signed root in the chain. The trusted file may have a renewed copy of it,
+            // whose dates are the ones that apply.
             let intermediates =
                 chain.iter().skip(1).filter(|ca| ca.fields.subject() != ca.fields.issuer());
             all.authorities.extend(intermediates.map(DecodedCertificate::lifetime));
@@ -35,7 +41,9 @@ impl CertificateLifetimes {
     }
 }
 
-/// Returns whether less than a tenth of the certificate's lifetime is left, and less than 90 days. The threshold is relative, so that a short-lived certificate which is renewed in time never raises the warning.
+/// Returns whether less than a tenth of the certificate's lifetime is left, and less than 90 days.
+/// The threshold is relative, so that a short-lived certificate which is renewed in time never
+/// raises the warning.
 pub(crate) fn expires_soon(valid: &Range<u64>, unix_s: u64) -> bool {
     valid.end.saturating_sub(unix_s) < ((valid.end - valid.start) / 10).clamp(1, MAX_WARNING_S)
 }

@@ -6,7 +6,8 @@
 //!   of a client   ca.crt  tls.crt  tls.key
 //! ```
 //!
-//! A key is never overwritten. A renewal keeps the key and replaces only the certificate, so a running program never reads a mismatched pair.
+//! A key is never overwritten. A renewal keeps the key and replaces only the certificate, so a
+//! running program never reads a mismatched pair.
 
 use std::fmt::Display;
 use std::fs::{File, Permissions};
@@ -37,7 +38,8 @@ const GOSSIP_KEY: &str = "gossip.key";
 /// The file names of a member's certificate, its key, the trusted CAs and the gossip keys.
 pub const MEMBER_FILES: [&str; 4] = [CERT, KEY, CA_CERT, GOSSIP_KEY];
 
-/// The prefix of a CA's name. A random suffix follows, which distinguishes two CAs in the same trusted file.
+/// The prefix of a CA's name. A random suffix follows, which distinguishes two CAs in the same
+/// trusted file.
 const CA_NAME: &str = "mokv CA ";
 
 /// The folder of a CA. The errors of its methods name the file, and how to fix the problem.
@@ -59,7 +61,8 @@ impl CaFolder<'_> {
         Ok(())
     }
 
-    /// Renews the CA's certificate with the same name and key, so the certificates that it has issued stay valid.
+    /// Renews the CA's certificate with the same name and key, so the certificates that it has
+    /// issued stay valid.
     pub fn renew(&self, days: u32) -> Result<(), String> {
         let path = self.0.join(CA_CERT);
         let (key, trusted) = self.read()?;
@@ -72,8 +75,14 @@ impl CaFolder<'_> {
         write(self.0, CA_CERT, renewed.trusted + &encode(&trusted[1..]))
     }
 
-    /// Writes a new key into `folder`, with its certificate and the other files that `subject` needs.
-    pub fn issue(&self, folder: &Path, subject: &CertificateSubject, days: u32) -> Result<(), String> {
+    /// Writes a new key into `folder`, with its certificate and the other files that `subject`
+    /// needs.
+    pub fn issue(
+        &self,
+        folder: &Path,
+        subject: &CertificateSubject,
+        days: u32,
+    ) -> Result<(), String> {
         check_absent(folder, [KEY, CERT])?;
         let key = new_key().map_err(with_path(folder))?;
         let (cert, trusted) = self.certify(subject, &key, days)?;
@@ -91,8 +100,14 @@ impl CaFolder<'_> {
         write(folder, CERT, cert)
     }
 
-    /// Writes a new certificate for the existing key in `folder`, and updates the folder's trusted CAs.
-    pub fn reissue(&self, folder: &Path, subject: &CertificateSubject, days: u32) -> Result<(), String> {
+    /// Writes a new certificate for the existing key in `folder`, and updates the folder's trusted
+    /// CAs.
+    pub fn reissue(
+        &self,
+        folder: &Path,
+        subject: &CertificateSubject,
+        days: u32,
+    ) -> Result<(), String> {
         check_paired(folder, [KEY, CERT])?;
         let (cert, trusted) = self.certify(subject, &read_key(&folder.join(KEY))?, days)?;
         write(folder, CA_CERT, trusted)?;
@@ -112,7 +127,8 @@ impl CaFolder<'_> {
         let authority = CertificateAuthority { issuer, trusted: encode(&trusted) };
         let cert = authority.certify(subject, key, days).map_err(with_path(&path))?;
 
-        // Verify the new certificate as a member would, because the CA may have expired or have constraints that it violates.
+        // Verify the new certificate as a member would, because the CA may have expired or have
+        // constraints that it violates.
         let trusted_ca = NamedFile { flag: "the CA".to_owned(), path: path.clone() };
         let config = TlsConfig { trusted_ca, ..TlsConfig::default() };
         ChainVerifier::new(&config, authority.trusted.as_bytes(), &[])?
@@ -124,7 +140,8 @@ impl CaFolder<'_> {
         Ok((cert.pem(), authority.trusted))
     }
 
-    /// Returns the CA's key and the trusted certificates. The certificate that belongs to the key comes first.
+    /// Returns the CA's key and the trusted certificates. The certificate that belongs to the key
+    /// comes first.
     fn read(&self) -> Result<(KeyPair, Vec<CertificateDer<'static>>), String> {
         let key_path = self.0.join(CA_KEY);
         let path = self.0.join(CA_CERT);
@@ -156,14 +173,18 @@ pub fn subject_in(folder: &Path) -> Result<(CertificateSubject, bool), String> {
     let chain = read_certificates(&path)?;
     let own = DecodedCertificate::parse(&chain[0]).map_err(|error| pem::explain(&error.into()));
     let own = own.map_err(with_path(&path))?;
-    Ok((CertificateSubject::from_certificate(&own), expires_soon(&own.lifetime(), UnixTime::now().as_secs())))
+    Ok((
+        CertificateSubject::from_certificate(&own),
+        expires_soon(&own.lifetime(), UnixTime::now().as_secs()),
+    ))
 }
 
 /// Returns whether `folder` has a certificate that is valid for a DNS name or an IP address.
 #[must_use]
 pub fn certifies_host(folder: &Path, host: &str) -> bool {
-    read_certificates(&folder.join(CERT))
-        .is_ok_and(|chain| DecodedCertificate::parse(&chain[0]).is_ok_and(|own| own.is_valid_for(host)))
+    read_certificates(&folder.join(CERT)).is_ok_and(|chain| {
+        DecodedCertificate::parse(&chain[0]).is_ok_and(|own| own.is_valid_for(host))
+    })
 }
 
 /// Returns a new key for gossip, as a line of its file.
@@ -175,7 +196,8 @@ pub fn gossip_key() -> String {
     BASE64.encode(random::<32>()) + "\n"
 }
 
-/// Fails if the key exists without its certificate, or the reverse. Such half a pair can be neither renewed nor safely created anew.
+/// Fails if the key exists without its certificate, or the reverse. Such half a pair can be neither
+/// renewed nor safely created anew.
 fn check_paired(folder: &Path, [key, cert]: [&str; 2]) -> Result<(), String> {
     let (missing, left) = match [key, cert].map(|name| folder.join(name).try_exists()) {
         [Ok(false), Ok(true)] => (key, cert),
@@ -183,7 +205,8 @@ fn check_paired(folder: &Path, [key, cert]: [&str; 2]) -> Result<(), String> {
         _ => return Ok(()),
     };
 
-    // For a CA, the advice is to keep the folder. A new folder would also get a new gossip key, which the running members lack.
+    // For a CA, the advice is to keep the folder. A new folder would also get a new gossip key,
+    // which the running members lack.
     let replacement = match key {
         CA_KEY => {
             "create a new CA in this folder, which all members and clients must then trust (docs/security.md)"
@@ -211,11 +234,13 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String
 }
 
 fn read_key(path: &Path) -> Result<KeyPair, String> {
-    let key = pem::private_key(&pem::read(path).map_err(with_path(path))?).map_err(with_path(path))?;
+    let key =
+        pem::private_key(&pem::read(path).map_err(with_path(path))?).map_err(with_path(path))?;
     KeyPair::try_from(&key).map_err(with_path(path))
 }
 
-/// Encodes certificates as PEM. Copying their source file instead could leak the CA's key, which that file may also contain.
+/// Encodes certificates as PEM. Copying their source file instead could leak the CA's key, which
+/// that file may also contain.
 fn encode(certificates: &[CertificateDer<'_>]) -> String {
     let block = |der: &CertificateDer<'_>| {
         let lines = Vec::from_iter(der.chunks(48).map(|chunk| BASE64.encode(chunk))).join("\n");
@@ -224,7 +249,8 @@ fn encode(certificates: &[CertificateDer<'_>]) -> String {
     certificates.iter().map(block).collect()
 }
 
-/// Writes a file atomically and durably. Certificates are made world-readable, so that a server can read one that root has renewed. Keys stay private, and are never overwritten.
+/// Writes a file atomically and durably. Certificates are made world-readable, so that a server can
+/// read one that root has renewed. Keys stay private, and are never overwritten.
 fn write(folder: &Path, name: &str, contents: impl AsRef<[u8]>) -> Result<(), String> {
     let path = folder.join(name);
     let write = || -> io::Result<()> {

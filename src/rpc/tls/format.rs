@@ -1,4 +1,5 @@
-//! Rejects certificates with malformed fields that Go's `crypto/x509`, which etcd uses, would fail to parse. `webpki` alone would accept them, because it skips the fields that it does not need.
+//! Rejects certificates with malformed fields that Go's `crypto/x509`, which etcd uses, would fail
+//! to parse. `webpki` alone would accept them, because it skips the fields that it does not need.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,14 +12,16 @@ use x509_parser::public_key::PublicKey;
 use super::encoding::{self, is_parsed_by_go};
 use super::x509::{DecodedCertificate, text_of};
 
-/// Checks that the fields of a certificate are well-formed. The error says what is wrong and how to fix it.
+/// Checks that the fields of a certificate are well-formed. The error says what is wrong and how to
+/// fix it.
 pub(super) fn check(certificate: &DecodedCertificate<'_>) -> Result<(), String> {
     let fields = &certificate.fields;
     let mut seen = BTreeSet::new();
     let mut attributes =
         fields.subject().iter_attributes().chain(fields.issuer().iter_attributes());
-    let mut is_invalid =
-        |extension: &&X509Extension<'_>| !seen.insert(extension.oid.as_bytes().to_vec()) || !is_valid(extension);
+    let mut is_invalid = |extension: &&X509Extension<'_>| {
+        !seen.insert(extension.oid.as_bytes().to_vec()) || !is_valid(extension)
+    };
     let problem = if matches!(fields.raw_serial(), [] | [0x80..=0xff, ..] | [0, 0..=0x7f, ..]) {
         "has a negative or malformed serial number; sign it again with a positive one".to_owned()
     } else if !encoding::has_valid_fields(fields.tbs_certificate.as_ref()) {
@@ -37,7 +40,8 @@ pub(super) fn check(certificate: &DecodedCertificate<'_>) -> Result<(), String> 
     Err(problem)
 }
 
-/// Returns whether Go understands an extension. A certificate may mark only such extensions as critical.
+/// Returns whether Go understands an extension. A certificate may mark only such extensions as
+/// critical.
 pub(super) fn is_understood(extension: &X509Extension<'_>) -> bool {
     let is_known = |name: &GeneralName<'_>| {
         use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
@@ -69,7 +73,9 @@ fn is_valid(extension: &X509Extension<'_>) -> bool {
         ParsedExtension::AuthorityKeyIdentifier(_)
         | ParsedExtension::SubjectKeyIdentifier(_)
         | ParsedExtension::AuthorityInfoAccess(_) => !extension.critical,
-        ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().all(is_valid_name),
+        ParsedExtension::SubjectAlternativeName(names) => {
+            names.general_names.iter().all(is_valid_name)
+        }
         ParsedExtension::NameConstraints(constraints) => {
             subtrees(constraints).next().is_some() && subtrees(constraints).all(is_valid_constraint)
         }
@@ -94,7 +100,8 @@ fn is_valid_name(name: &GeneralName<'_>) -> bool {
         GeneralName::DNSName(text) | GeneralName::RFC822Name(text) => text.is_ascii(),
         GeneralName::URI(uri) => uri.is_ascii() && host_of(uri).is_some_and(is_domain),
         GeneralName::IPAddress(bytes) => matches!(bytes.len(), 4 | 16),
-        // Tags 1, 2, 6 and 7 are an e-mail address, a DNS name, a URI and an IP address. Only those kinds must be well-formed.
+        // Tags 1, 2, 6 and 7 are an e-mail address, a DNS name, a URI and an IP address. Only those
+        // kinds must be well-formed.
         GeneralName::Invalid(tag, _) => !matches!(tag.0, 1 | 2 | 6 | 7),
         _ => true,
     }
@@ -108,7 +115,8 @@ fn is_valid_constraint(base: &GeneralName<'_>) -> bool {
         GeneralName::URI(text) => is_suffix(text) && text.parse::<IpAddr>().is_err(),
         GeneralName::IPAddress(bytes) => {
             let mut mask = bytes[bytes.len() / 2..].iter().skip_while(|byte| **byte == 0xff);
-            let is_prefix = mask.next().is_none_or(|partial| partial.leading_ones() == partial.count_ones());
+            let is_prefix =
+                mask.next().is_none_or(|partial| partial.leading_ones() == partial.count_ones());
             matches!(bytes.len(), 8 | 32) && is_prefix && mask.all(|byte| *byte == 0)
         }
         other => is_valid_name(other),
@@ -116,7 +124,8 @@ fn is_valid_constraint(base: &GeneralName<'_>) -> bool {
 }
 
 fn is_domain(text: &str) -> bool {
-    let is_label = |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_label =
+        |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic());
     text.is_empty() || text.split('.').all(is_label)
 }
 
@@ -131,7 +140,8 @@ fn is_mailbox(address: &str) -> bool {
 /// Returns the host of a URI, which may be empty, or `None` if Go's `url.Parse` rejects the URI.
 fn host_of(uri: &str) -> Option<&str> {
     let has_valid_escapes = |text: &str| {
-        let is_escape = |escape: &str| escape.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+        let is_escape =
+            |escape: &str| escape.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
         text.split('%').skip(1).all(is_escape)
     };
     let has_only = |text: &str, marks: &str| {
@@ -139,7 +149,8 @@ fn host_of(uri: &str) -> Option<&str> {
     };
 
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
-    if uri.contains(|character: char| character.is_ascii_control()) || !has_valid_escapes(fragment) {
+    if uri.contains(|character: char| character.is_ascii_control()) || !has_valid_escapes(fragment)
+    {
         return None;
     }
 
@@ -153,7 +164,10 @@ fn host_of(uri: &str) -> Option<&str> {
         Some((_, rest)) => rest,
     };
 
-    let authority = rest.strip_prefix("//").and_then(|after_slashes| after_slashes.split('/').next()).unwrap_or("");
+    let authority = rest
+        .strip_prefix("//")
+        .and_then(|after_slashes| after_slashes.split('/').next())
+        .unwrap_or("");
     let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) =
         address.rsplit_once(':').filter(|_| !address.ends_with(']')).unwrap_or((address, ""));

@@ -9,7 +9,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 /// The most keys of a ring. A rotation needs two.
 const MAX_KEYS: usize = 16;
 
-/// The keys for gossip packets, of which there is at least one. The first key encrypts, and all keys can decrypt.
+/// The keys for gossip packets, of which there is at least one. The first key encrypts, and all
+/// keys can decrypt.
 pub(in crate::rpc) struct KeyRing(Vec<LessSafeKey>);
 
 impl KeyRing {

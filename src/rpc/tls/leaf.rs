@@ -1,13 +1,16 @@
-//! Adapts the leaf certificates that Go (and so etcd) accepts but `webpki` rejects: those of X.509 version 1, and those with `CA:TRUE`.
+//! Adapts the leaf certificates that Go (and so etcd) accepts but `webpki` rejects: those of X.509
+//! version 1, and those with `CA:TRUE`.
 //!
-//! `webpki` gets a patched copy that differs in that one field, so it still applies all its other checks:
+//! `webpki` gets a patched copy that differs in that one field, so it still applies all its other
+//! checks:
 //!
 //! ```text
 //!   version 1, nothing after the key   ──>  version 3, no extensions
 //!   CA:TRUE                            ──>  CA:FALSE
 //! ```
 //!
-//! The issuer has signed the original bytes, so [`OriginalBytesAlgorithm`] verifies the signature over those. A patched copy is never a CA, so it cannot be misused as an intermediate.
+//! The issuer has signed the original bytes, so [`OriginalBytesAlgorithm`] verifies the signature
+//! over those. A patched copy is never a CA, so it cannot be misused as an intermediate.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
@@ -24,11 +27,13 @@ const VERSION_3: [u8; 5] = [0xa0, 3, 2, 1, 2];
 #[derive(Debug)]
 pub(super) struct AdaptedLeaf<'a> {
     pub(super) der: CertificateDer<'a>,
-    /// If `der` is a patched copy: the signed part (`TBSCertificate`) of the copy, and that of the original.
+    /// If `der` is a patched copy: the signed part (`TBSCertificate`) of the copy, and that of the
+    /// original.
     signed: Option<(Vec<u8>, &'a [u8])>,
 }
 
-/// Wraps a signature algorithm, and verifies the signature of a patched leaf over its original bytes.
+/// Wraps a signature algorithm, and verifies the signature of a patched leaf over its original
+/// bytes.
 #[derive(Debug)]
 pub(super) struct OriginalBytesAlgorithm<'a> {
     pub(super) leaf: &'a AdaptedLeaf<'a>,
@@ -36,7 +41,8 @@ pub(super) struct OriginalBytesAlgorithm<'a> {
 }
 
 impl<'a> AdaptedLeaf<'a> {
-    /// Patches a certificate of version 1 or with `CA:TRUE`. Any other certificate, even a malformed one, stays unchanged.
+    /// Patches a certificate of version 1 or with `CA:TRUE`. Any other certificate, even a
+    /// malformed one, stays unchanged.
     pub(super) fn new(der: &'a [u8]) -> AdaptedLeaf<'a> {
         AdaptedLeaf::patched_copy(der).unwrap_or(AdaptedLeaf { der: der.into(), signed: None })
     }
@@ -49,12 +55,16 @@ impl<'a> AdaptedLeaf<'a> {
         let (_, parsed) = TbsCertificate::from_der(original).ok()?;
         let changed = with_version(fields, &parsed).or_else(|| without_ca(fields, &parsed))?;
         let copy = sequence(&[&changed]);
-        Some(AdaptedLeaf { der: sequence(&[&copy, signature]).into(), signed: Some((copy, original)) })
+        Some(AdaptedLeaf {
+            der: sequence(&[&copy, signature]).into(),
+            signed: Some((copy, original)),
+        })
     }
 }
 
 fn with_version(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
-    // Patch only a certificate that ends with its public key. Go ignores extensions in version 1, and marking it as version 3 would make them take effect.
+    // Patch only a certificate that ends with its public key. Go ignores extensions in version 1,
+    // and marking it as version 3 would make them take effect.
     let ends_with_key = parsed.public_key().raw.as_ptr_range().end == fields.as_ptr_range().end;
     (fields.starts_with(&[INTEGER]) && ends_with_key).then(|| [&VERSION_3, fields].concat())
 }
@@ -68,7 +78,9 @@ fn without_ca(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
 }
 
 fn sequence(parts: &[&[u8]]) -> Vec<u8> {
-    yasna::construct_der(|der| der.write_sequence(|writer| writer.next().write_der(&parts.concat())))
+    yasna::construct_der(|der| {
+        der.write_sequence(|writer| writer.next().write_der(&parts.concat()))
+    })
 }
 
 impl SignatureVerificationAlgorithm for OriginalBytesAlgorithm<'_> {

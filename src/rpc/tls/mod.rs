@@ -1,4 +1,5 @@
-//! TLS for a server's client port or its peer port. Certificates are checked by the rules of Go, which etcd uses.
+//! TLS for a server's client port or its peer port. Certificates are checked by the rules of Go,
+//! which etcd uses.
 //!
 //! ```text
 //!   config         the paths of the files, and the rules for the other end
@@ -19,9 +20,12 @@
 //!   certificates   generates the certificates that a server creates for itself
 //! ```
 //!
-//! Without a CA there is only encryption: no certificate is requested or verified. With a CA, the other end needs a certificate that this CA has signed, or one that is itself in the trusted file.
+//! Without a CA there is only encryption: no certificate is requested or verified. With a CA, the
+//! other end needs a certificate that this CA has signed, or one that is itself in the trusted
+//! file.
 //!
-//! This module is independent of the application protocols. Session resumption is deliberately disabled, because a resumed session would not check the certificate again.
+//! This module is independent of the application protocols. Session resumption is deliberately
+//! disabled, because a resumed session would not check the certificate again.
 
 mod accepting;
 mod authority;

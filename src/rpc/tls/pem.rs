@@ -1,4 +1,5 @@
-//! Reads PEM files of certificates and keys, and turns TLS errors into messages that say how to fix them.
+//! Reads PEM files of certificates and keys, and turns TLS errors into messages that say how to fix
+//! them.
 
 use std::io;
 use std::path::Path;
@@ -15,10 +16,13 @@ use super::rules::CertificateViolation;
 const UNSUPPORTED_SIGNATURE: &str = "the certificate has an unsupported signature, such as one with \
     SHA-1; sign it again with ECDSA, Ed25519 or RSA, and SHA-256, SHA-384 or SHA-512";
 
-/// The first bytes of an Ed25519 key as the library ring 0.16 wrote it: PKCS #8 version 2, in 83 bytes. The standard form has 81 bytes, because it has no explicit tag around the public key.
+/// The first bytes of an Ed25519 key as the library ring 0.16 wrote it: PKCS #8 version 2, in 83
+/// bytes. The standard form has 81 bytes, because it has no explicit tag around the public key.
 const ED25519_OF_RING: &[u8] = b"\x30\x53\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70";
 
-/// Reads a PEM or base64 file, and strips byte order marks, indentation and `#` comments. Neither encoding uses these characters, and a PEM parser would silently skip a block that follows them on the same line.
+/// Reads a PEM or base64 file, and strips byte order marks, indentation and `#` comments. Neither
+/// encoding uses these characters, and a PEM parser would silently skip a block that follows them
+/// on the same line.
 ///
 /// # Errors
 /// When the file cannot be read, or is too long.
@@ -27,7 +31,8 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn normalize(text: &str) -> String {
-    // Concatenated files can each begin with a byte order mark, and may lack the newline between them.
+    // Concatenated files can each begin with a byte order mark, and may lack the newline between
+    // them.
     let text = text.replace('\u{feff}', "\n");
     let lines = text.split(['\r', '\n']).filter_map(|line| line.split('#').next()).map(str::trim);
     let text: String =
@@ -97,14 +102,16 @@ fn describe_malformed(error: &pem::Error) -> String {
     format!("{problem}; copy the whole file again, with its line breaks")
 }
 
-/// Returns the cause of a TLS error and how to fix it. rustls itself often prints only the name of an enum variant.
+/// Returns the cause of a TLS error and how to fix it. rustls itself often prints only the name of
+/// an enum variant.
 pub(crate) fn explain(error: &Error) -> String {
     if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         && cause.is::<CertificateViolation>()
     {
         return cause.to_string();
     }
-    // rustls maps some `webpki` errors to its own variants, and wraps the others in `Other`, so both forms are handled below.
+    // rustls maps some `webpki` errors to its own variants, and wraps the others in `Other`, so
+    // both forms are handled below.
     let text = error.to_string();
     let explained = match error {
         Error::InconsistentKeys(_) => {
@@ -217,7 +224,8 @@ mod tests {
 
     #[test]
     fn no_editor_or_concatenation_hides_a_certificate() {
-        let [a, b] = ["a", "b"].map(|name| CertificateAuthority::new(name).expect("an authority").pem());
+        let [a, b] =
+            ["a", "b"].map(|name| CertificateAuthority::new(name).expect("an authority").pem());
         let clean = format!("{a}{b}");
         for text in [
             format!("\u{feff}{a}\u{feff}{b}"),

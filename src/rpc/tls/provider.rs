@@ -1,6 +1,8 @@
 //! Chooses the algorithms of TLS, and lets rustls present a certificate of X.509 version 1.
 //!
-//! rustls parses its own certificate only to check that it matches the private key, and rejects version 1 there. It skips that check if the key does not expose its public half, so this module wraps keys to hide it. tonic offers no other way to bypass the check.
+//! rustls parses its own certificate only to check that it matches the private key, and rejects
+//! version 1 there. It skips that check if the key does not expose its public half, so this module
+//! wraps keys to hide it. tonic offers no other way to bypass the check.
 
 use std::sync::Arc;
 
@@ -10,11 +12,13 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 
-/// Returns the crypto provider for all of mökv's TLS. With it, rustls does not check that a key matches its certificate, so the caller must do that with [`check_pair`](super::pem::check_pair).
+/// Returns the crypto provider for all of mökv's TLS. With it, rustls does not check that a key
+/// matches its certificate, so the caller must do that with [`check_pair`](super::pem::check_pair).
 #[must_use]
 pub fn crypto_provider() -> CryptoProvider {
     CryptoProvider {
-        // The post-quantum group comes first, as in etcd. rustls's default order has P-384 second, although it is the slowest.
+        // The post-quantum group comes first, as in etcd. rustls's default order has P-384 second,
+        // although it is the slowest.
         kx_groups: vec![X25519MLKEM768, X25519, SECP256R1, SECP384R1],
         key_provider: &OpaqueKeys,
         ..aws_lc_rs::default_provider()

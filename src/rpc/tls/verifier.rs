@@ -26,7 +26,8 @@ use super::leaf::{AdaptedLeaf, OriginalBytesAlgorithm};
 use super::x509::{DecodedCertificate, KeyUsage, revoked_serials};
 use super::{pem, rules};
 
-/// The most intermediate certificates that the other end may send. `webpki` searches for a path through all of them, which for a long list could block an executor for seconds.
+/// The most intermediate certificates that the other end may send. `webpki` searches for a path
+/// through all of them, which for a long list could block an executor for seconds.
 const MAX_INTERMEDIATES: usize = 4;
 
 #[derive(Debug)]
@@ -62,8 +63,13 @@ pub fn server_verifier(trusted: &[u8]) -> Result<Arc<dyn ServerCertVerifier>, St
 }
 
 impl ChainVerifier {
-    /// Creates the verifier for `config`. `trusted` and `crl` are the contents of its CA file and its revocation list.
-    pub(super) fn new(config: &TlsConfig, trusted: &[u8], crl: &[u8]) -> Result<ChainVerifier, String> {
+    /// Creates the verifier for `config`. `trusted` and `crl` are the contents of its CA file and
+    /// its revocation list.
+    pub(super) fn new(
+        config: &TlsConfig,
+        trusted: &[u8],
+        crl: &[u8],
+    ) -> Result<ChainVerifier, String> {
         let trusted = config.trusted_ca.is_given().then(|| TrustStore::parse(trusted)).transpose();
         let revoked = config.crl.is_given().then(|| revoked_serials(crl)).transpose();
         Ok(ChainVerifier {
@@ -71,7 +77,9 @@ impl ChainVerifier {
             allows_anonymous: config.allows_anonymous,
             allowed_common_names: config.allowed_common_names.clone(),
             allowed_hosts: config.allowed_hosts.clone(),
-            revoked_serials: revoked.map_err(|error| config.crl.error_message(error))?.unwrap_or_default(),
+            revoked_serials: revoked
+                .map_err(|error| config.crl.error_message(error))?
+                .unwrap_or_default(),
             checks_server_name: false,
             algorithms: aws_lc_rs::default_provider().signature_verification_algorithms,
         })
@@ -97,34 +105,49 @@ impl ChainVerifier {
 
         if trusted.certificates.contains(first) {
             rules::check_path(&presented[..1], usage, now)?;
-            // Let `webpki` parse the certificate as a leaf too. As a trust anchor, it skips most fields of a version 1 certificate.
-            return EndEntityCert::try_from(&AdaptedLeaf::new(first).der).map(drop).map_err(convert);
+            // Let `webpki` parse the certificate as a leaf too. As a trust anchor, it skips most
+            // fields of a version 1 certificate.
+            return EndEntityCert::try_from(&AdaptedLeaf::new(first).der)
+                .map(drop)
+                .map_err(convert);
         }
 
         let result = trusted.find_path(first, rest, usage, now, self.algorithms);
-        // `webpki` reports an issuer's short RSA key as a bad signature. Check for that, to give a better error.
+        // `webpki` reports an issuer's short RSA key as a bad signature. Check for that, to give a
+        // better error.
         if result == Err(CertificateError::BadSignature.into()) {
             let all = trusted.certificates.iter().chain(rest);
             let is_issuer = |issuer: &DecodedCertificate<'_>| {
-                presented.iter().any(|certificate| certificate.fields.issuer() == issuer.fields.subject())
+                presented
+                    .iter()
+                    .any(|certificate| certificate.fields.issuer() == issuer.fields.subject())
             };
-            let mut issuers = all.filter_map(|der| DecodedCertificate::parse(der).ok()).filter(is_issuer);
+            let mut issuers =
+                all.filter_map(|der| DecodedCertificate::parse(der).ok()).filter(is_issuer);
             issuers.try_for_each(|issuer| rules::check_key(&issuer))?;
         }
         result
     }
 
-    /// Returns the lifetime of the trusted CA that has issued `certificate`. If the file has several copies of that CA, as after a renewal, the one that expires last counts. If it has none, because only the other ends use these CAs, returns the lifetime of the trusted CA that expires last.
-    pub(super) fn lifetime_of_issuer(&self, certificate: &DecodedCertificate<'_>) -> Option<Range<u64>> {
+    /// Returns the lifetime of the trusted CA that has issued `certificate`. If the file has
+    /// several copies of that CA, as after a renewal, the one that expires last counts. If it has
+    /// none, because only the other ends use these CAs, returns the lifetime of the trusted CA that
+    /// expires last.
+    pub(super) fn lifetime_of_issuer(
+        &self,
+        certificate: &DecodedCertificate<'_>,
+    ) -> Option<Range<u64>> {
         let trusted = self.trusted.iter().flat_map(|store| &store.certificates);
         let rank = |ca: &DecodedCertificate<'_>| {
             (ca.fields.subject() == certificate.fields.issuer(), ca.lifetime().end)
         };
-        let issuer = trusted.filter_map(|der| DecodedCertificate::parse(der).ok()).max_by_key(rank)?;
+        let issuer =
+            trusted.filter_map(|der| DecodedCertificate::parse(der).ok()).max_by_key(rank)?;
         Some(issuer.lifetime())
     }
 
-    /// Checks that no certificate of the chain is revoked, and that the leaf has an allowed common name and host.
+    /// Checks that no certificate of the chain is revoked, and that the leaf has an allowed common
+    /// name and host.
     fn check_revocation_and_names(
         &self,
         first: &CertificateDer<'_>,
@@ -159,7 +182,8 @@ fn parse_all<'a>(
     certificates.map(DecodedCertificate::parse).collect()
 }
 
-/// Converts a `webpki` error to the matching rustls variant, which determines the TLS alert that the other end gets.
+/// Converts a `webpki` error to the matching rustls variant, which determines the TLS alert that
+/// the other end gets.
 fn convert(error: webpki::Error) -> Error {
     use webpki::Error as Pki;
     Error::InvalidCertificate(match error {
@@ -202,10 +226,12 @@ impl TrustStore {
         let anchors = &self.anchors.roots;
         let rule_error = Cell::new(None);
         let check = |path: &VerifiedPath<'_>| -> Result<(), Error> {
-            // Compare by pointer: a renewed CA has the same name and key as the old one, so their anchors are equal by value.
+            // Compare by pointer: a renewed CA has the same name and key as the old one, so their
+            // anchors are equal by value.
             let index = anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
             let trusted = &self.certificates[index.ok_or(CertificateError::UnknownIssuer)?];
-            let between: Vec<_> = path.intermediate_certificates().map(|intermediate| intermediate.der()).collect();
+            let between: Vec<_> =
+                path.intermediate_certificates().map(|intermediate| intermediate.der()).collect();
             let path = parse_all(once(first).chain(&between).chain([trusted]))?;
             Ok(rules::check_path(&path, usage, now)?)
         };
@@ -229,7 +255,9 @@ impl TrustStore {
 
         let first = EndEntityCert::try_from(&leaf.der).map_err(convert)?;
         let result = first.verify_for_usage(
-            &Vec::from_iter(algorithms.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm)),
+            &Vec::from_iter(
+                algorithms.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm),
+            ),
             anchors,
             rest,
             now,
@@ -250,7 +278,12 @@ macro_rules! signature_methods {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, &AdaptedLeaf::new(cert).der, signature, &self.algorithms)
+            verify_tls12_signature(
+                message,
+                &AdaptedLeaf::new(cert).der,
+                signature,
+                &self.algorithms,
+            )
         }
 
         fn verify_tls13_signature(
@@ -259,7 +292,12 @@ macro_rules! signature_methods {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, &AdaptedLeaf::new(cert).der, signature, &self.algorithms)
+            verify_tls13_signature(
+                message,
+                &AdaptedLeaf::new(cert).der,
+                signature,
+                &self.algorithms,
+            )
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

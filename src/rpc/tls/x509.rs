@@ -28,13 +28,16 @@ pub(super) struct DecodedCertificate<'a> {
 }
 
 impl<'a> DecodedCertificate<'a> {
-    pub(super) fn parse(der: &'a CertificateDer<'a>) -> Result<DecodedCertificate<'a>, CertificateError> {
+    pub(super) fn parse(
+        der: &'a CertificateDer<'a>,
+    ) -> Result<DecodedCertificate<'a>, CertificateError> {
         let parsed = x509_parser::parse_x509_certificate(der);
         let Ok(([], fields)) = parsed else { return Err(CertificateError::BadEncoding) };
         Ok(DecodedCertificate { der, fields })
     }
 
-    /// Returns the subject's last common name, as Go does: for `/CN=Users/CN=alice`, that is `alice`.
+    /// Returns the subject's last common name, as Go does: for `/CN=Users/CN=alice`, that is
+    /// `alice`.
     pub(super) fn common_name(&self) -> Option<String> {
         let name = self.fields.subject().iter_common_name().last()?;
         text_of(name.attr_value()).filter(|name| !name.is_empty())
@@ -52,12 +55,18 @@ impl<'a> DecodedCertificate<'a> {
         unix(start)..unix(end).max(unix(start))
     }
 
-    /// Returns whether the certificate's extended key usages include `usage`. A certificate without any allows every usage.
+    /// Returns whether the certificate's extended key usages include `usage`. A certificate without
+    /// any allows every usage.
     pub(super) fn allows(&self, usage: KeyUsage) -> bool {
         const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0];
         self.extensions().all(|extension| match extension.parsed_extension() {
             ParsedExtension::ExtendedKeyUsage(usages) if extension.value != EMPTY_SEQUENCE => {
-                usages.any || if usage == KeyUsage::Server { usages.server_auth } else { usages.client_auth }
+                usages.any
+                    || if usage == KeyUsage::Server {
+                        usages.server_auth
+                    } else {
+                        usages.client_auth
+                    }
             }
             _ => true,
         })
@@ -111,7 +120,8 @@ impl<'a> DecodedCertificate<'a> {
     }
 }
 
-/// Decodes an attribute of a distinguished name as Go does. Returns `None` if Go would reject its string type or its bytes.
+/// Decodes an attribute of a distinguished name as Go does. Returns `None` if Go would reject its
+/// string type or its bytes.
 pub(super) fn text_of(value: &Any<'_>) -> Option<String> {
     let bytes = value.data;
     let latin1 = |is_allowed: fn(&u8) -> bool| {
@@ -148,7 +158,8 @@ pub(super) fn revoked_serials(file: &[u8]) -> Result<Vec<Vec<u8>>, &'static str>
     let mut serials = Vec::new();
     for list in &lists {
         let (_, list) = x509_parser::parse_x509_crl(list).map_err(|_| INVALID)?;
-        serials.extend(list.iter_revoked_certificates().map(|revoked| revoked.serial().to_bytes_be()));
+        serials
+            .extend(list.iter_revoked_certificates().map(|revoked| revoked.serial().to_bytes_be()));
     }
     serials.sort();
     Ok(serials)

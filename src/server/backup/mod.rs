@@ -7,9 +7,12 @@
 //!   etcd ────────────────────────────────────┘     └── convert ──> file in the other format
 //! ```
 //!
-//! A salvage makes a backup from a corrupt data directory. It needs neither the identity file nor the stored vote, and falls back to the older snapshot if the newer one is corrupt.
+//! A salvage makes a backup from a corrupt data directory. It needs neither the identity file nor
+//! the stored vote, and falls back to the older snapshot if the newer one is corrupt.
 //!
-//! [`crate::backup`] defines the formats and the rules, and this module does the file I/O. A restored backup becomes the first snapshot of a new cluster (`replica/lifecycle/startup/stage.rs`).
+//! [`crate::backup`] defines the formats and the rules, and this module does the file I/O. A
+//! restored backup becomes the first snapshot of a new cluster
+//! (`replica/lifecycle/startup/stage.rs`).
 
 mod restore;
 mod stopped;
@@ -24,9 +27,10 @@ use std::path::Path;
 use super::data_dir::has_data;
 use super::data_dir::source::{self, NOT_A_FILE};
 use super::error::ServeError;
-use crate::backup::{VerifiedBackup, ProgressFn};
+use crate::backup::{ProgressFn, VerifiedBackup};
 
-/// Returns whether `path` is an etcd database in a data directory that also has mökv's data. Such a database lacks all writes since the migration.
+/// Returns whether `path` is an etcd database in a data directory that also has mökv's data. Such a
+/// database lacks all writes since the migration.
 #[must_use]
 pub fn is_outdated(path: &Path) -> bool {
     let path = path.canonicalize().unwrap_or_default();
@@ -34,7 +38,8 @@ pub fn is_outdated(path: &Path) -> bool {
         && path.ancestors().nth(3).is_some_and(has_data)
 }
 
-/// Reads and verifies a whole backup or etcd snapshot. With `skips_hash`, an etcd snapshot is accepted without a valid SHA-256.
+/// Reads and verifies a whole backup or etcd snapshot. With `skips_hash`, an etcd snapshot is
+/// accepted without a valid SHA-256.
 ///
 /// # Errors
 /// When the file is corrupt or incomplete, or is neither a backup nor an etcd snapshot.

@@ -1,4 +1,5 @@
-//! Restores a backup into a data directory: locks the directory, runs `startup::restore`, and sets the owner of the new files.
+//! Restores a backup into a data directory: locks the directory, runs `startup::restore`, and sets
+//! the owner of the new files.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,10 +13,12 @@ use crate::server::host::machine::random_u64;
 use crate::server::settings::ServerSettings;
 use crate::storage::ServerIdentity;
 
-/// Restores a backup into an empty data directory. All servers that are restored from the same backup form one cluster, which other servers can join.
+/// Restores a backup into an empty data directory. All servers that are restored from the same
+/// backup form one cluster, which other servers can join.
 ///
 /// # Errors
-/// When the data directory has data or cannot be written, or the backup exceeds the limits of `target`. A failed restore leaves no files behind.
+/// When the data directory has data or cannot be written, or the backup exceeds the limits of
+/// `target`. A failed restore leaves no files behind.
 pub fn restore(
     settings: &ServerSettings,
     backup: backup::VerifiedBackup,
@@ -26,9 +29,11 @@ pub fn restore(
     let mut files = StdFiles::new(settings);
     let backup = source::select(backup, target, progress)?;
 
-    // Record what exists before the restore, to clean up after a failure and to set the owner of the new files.
+    // Record what exists before the restore, to clean up after a failure and to set the owner of
+    // the new files.
     let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
-    // The restore may also create the guard file that keeps etcd from starting, and any directory above it.
+    // The restore may also create the guard file that keeps etcd from starting, and any directory
+    // above it.
     let guard = dir.join(GUARD);
     let missing: Vec<_> = guard.ancestors().take_while(|path| !path.exists()).collect();
     let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
@@ -46,13 +51,18 @@ pub fn restore(
     }
     let (identity, _) = restored?;
 
-    // If root runs the restore, the new files get the owner of the enclosing directory, so that the server's user can open them.
+    // If root runs the restore, the new files get the owner of the enclosing directory, so that the
+    // server's user can open them.
     if let Some(owner) = owner {
-        let is_new =
-            |name: &String| !names_before.contains(name) || name == LOCK_FILE || startup::is_own_file(name);
+        let is_new = |name: &String| {
+            !names_before.contains(name) || name == LOCK_FILE || startup::is_own_file(name)
+        };
         let names = files.list(member_dir.relative_path())?.into_iter().filter(is_new);
         let created_paths = missing.iter().filter(|path| path.exists()).map(PathBuf::from);
-        private::chown_like(&owner, names.map(|file_name| path.join(file_name)).chain(created_paths))?;
+        private::chown_like(
+            &owner,
+            names.map(|file_name| path.join(file_name)).chain(created_paths),
+        )?;
     }
     Ok(identity)
 }

@@ -12,10 +12,14 @@ use crate::server::disk::StdDisk;
 use crate::server::error::ServeError;
 use crate::server::host::machine::random_u64;
 use crate::server::host::memory;
-use crate::storage::{self, FileName, SalvageFinding, SEGMENT_BYTES, DurableStorage, read_intact_parts};
+use crate::storage::{
+    self, DurableStorage, FileName, SEGMENT_BYTES, SalvageFinding, read_intact_parts,
+};
 use crate::types::{ClusterId, Entry, Index, Term};
 
-/// Writes the store of a stopped server to `out`: its newest snapshot, with all entries of its log applied. The last entries may never have been acknowledged to a client. Returns the index and term of the last entry, if there is one.
+/// Writes the store of a stopped server to `out`: its newest snapshot, with all entries of its log
+/// applied. The last entries may never have been acknowledged to a client. Returns the index and
+/// term of the last entry, if there is one.
 ///
 /// # Errors
 /// When a server runs in the data directory, or its data is corrupt.
@@ -34,7 +38,9 @@ pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<Option<(Index, T
     Ok(recovered.last())
 }
 
-/// Makes a backup from a corrupt data directory. Writes the last state before the first corruption to `out`, or all intact data if `skips_corruption` is set. Calls `report` for each corruption and each loss of data.
+/// Makes a backup from a corrupt data directory. Writes the last state before the first corruption
+/// to `out`, or all intact data if `skips_corruption` is set. Calls `report` for each corruption
+/// and each loss of data.
 ///
 /// # Errors
 /// When a server runs in the data directory, or nothing can be saved.
@@ -74,7 +80,8 @@ fn write_backup(mut state: RebuiltStore, out: &mut impl Write) -> Result<(), Ser
     Ok(backup::save(&mut state.store, state.cluster, state.meta, BackupFormat::Mokv, out)?)
 }
 
-/// Copies each entry into its own allocation. The recovered entries point into the buffers of whole log segments, and would keep those in memory.
+/// Copies each entry into its own allocation. The recovered entries point into the buffers of whole
+/// log segments, and would keep those in memory.
 fn detach(entries: Vec<Entry>) -> Vec<Entry> {
     let copy = |entry: Entry| Entry::from_copy(Bytes::copy_from_slice(entry.record()));
     let entries = entries.into_iter().map(copy).collect();

@@ -1,11 +1,12 @@
-//! Verifies a backup while it is being written, because a stream cannot be read back, and rereading a large file is slow.
+//! Verifies a backup while it is being written, because a stream cannot be read back, and rereading
+//! a large file is slow.
 
 use std::fs::File;
 use std::io::{self, Write};
 
 use tempfile::NamedTempFile;
 
-use crate::backup::{BackupError, BackupFormat, ProgressFn, BackupSummary, kind_of, native};
+use crate::backup::{BackupError, BackupFormat, BackupSummary, ProgressFn, kind_of, native};
 use crate::server::disk::write_behind;
 use crate::server::error::ServeError;
 use crate::storage::BLOCK_BYTES;
@@ -24,7 +25,8 @@ enum VerifierState {
     DetectingFormat(Vec<u8>),
     /// Decodes a backup in mökv's own format as it arrives.
     Native(Box<native::NativeBackupDecoder>),
-    /// An etcd database needs random access, so it is verified at the end. For a stream, this holds a temporary copy.
+    /// An etcd database needs random access, so it is verified at the end. For a stream, this holds
+    /// a temporary copy.
     Etcd(Option<NamedTempFile>),
 }
 
@@ -39,35 +41,46 @@ impl<'a> BackupVerifier<'a, &'a File> {
 impl<W: Write> BackupVerifier<'_, W> {
     /// Creates a verifier for a backup that is written to the stream `out`.
     pub fn new(out: W) -> Self {
-        BackupVerifier { out, file: None, len_bytes: 0, state: VerifierState::DetectingFormat(Vec::new()) }
+        BackupVerifier {
+            out,
+            file: None,
+            len_bytes: 0,
+            state: VerifierState::DetectingFormat(Vec::new()),
+        }
     }
 
     fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.state {
-            VerifierState::DetectingFormat(front) if front.len() + bytes.len() < BLOCK_BYTES => front.extend(bytes),
+            VerifierState::DetectingFormat(front) if front.len() + bytes.len() < BLOCK_BYTES => {
+                front.extend(bytes)
+            }
             VerifierState::DetectingFormat(front) => {
                 let front = [&front[..], bytes].concat();
                 self.state = match kind_of(&mut io::Cursor::new(&front)) {
                     BackupFormat::Mokv => VerifierState::Native(Box::default()),
-                    BackupFormat::Etcd => {
-                        VerifierState::Etcd(self.file.is_none().then(NamedTempFile::new).transpose()?)
-                    }
+                    BackupFormat::Etcd => VerifierState::Etcd(
+                        self.file.is_none().then(NamedTempFile::new).transpose()?,
+                    ),
                 };
                 self.feed(&front)?;
             }
             VerifierState::Native(decoder) => {
                 let start = self.len_bytes;
                 self.len_bytes += bytes.len() as u64;
-                self.file.map_or(Ok(()), |file| write_behind(file.as_file(), start..self.len_bytes))?;
+                self.file
+                    .map_or(Ok(()), |file| write_behind(file.as_file(), start..self.len_bytes))?;
                 decoder.feed(bytes.to_vec());
                 while decoder.next_part().map_err(io::Error::other)?.is_some() {}
             }
-            VerifierState::Etcd(copy) => copy.iter_mut().try_for_each(|file| file.write_all(bytes))?,
+            VerifierState::Etcd(copy) => {
+                copy.iter_mut().try_for_each(|file| file.write_all(bytes))?
+            }
         }
         Ok(())
     }
 
-    /// Flushes the output and completes the verification. Returns a summary of the backup, and any warnings about it.
+    /// Flushes the output and completes the verification. Returns a summary of the backup, and any
+    /// warnings about it.
     ///
     /// # Errors
     /// When the backup is incomplete, or the stream fails.
@@ -81,7 +94,8 @@ impl<W: Write> BackupVerifier<'_, W> {
             VerifierState::Native(decoder) => Ok((decoder.finish(true)?.0, Vec::new())),
             VerifierState::Etcd(copy) => {
                 let file = copy.as_ref().or(self.file).expect("a stream has a copy");
-                super::verify(file.path(), false, progress).map(|backup| (backup.summary, backup.warnings))
+                super::verify(file.path(), false, progress)
+                    .map(|backup| (backup.summary, backup.warnings))
             }
         }
     }
@@ -108,7 +122,8 @@ mod tests {
 
     #[test]
     fn a_backup_of_either_kind_is_passed_on_and_verified() {
-        for (kind, name) in [(BackupFormat::Etcd, "etcd"), (BackupFormat::Mokv, "0000000000000007")] {
+        for (kind, name) in [(BackupFormat::Etcd, "etcd"), (BackupFormat::Mokv, "0000000000000007")]
+        {
             let mut store = Store::new(0, false, 1);
             let mut bytes = Vec::new();
             save(&mut store, ClusterId(7), SnapshotMeta::default(), kind, &mut bytes).unwrap();

@@ -1,4 +1,5 @@
-//! Answers other servers on the peer port while this server writes and loads its data for a forced recovery. The reply reports that the recovery is in progress here.
+//! Answers other servers on the peer port while this server writes and loads its data for a forced
+//! recovery. The reply reports that the recovery is in progress here.
 
 use std::io;
 use std::rc::Rc;
@@ -11,7 +12,8 @@ use crate::rpc::peer::{PeerConfig, PeerError, PeerEvents, PeerTransport};
 use crate::runtime::{self, IoBackend};
 use crate::types::DiscoveryRequest;
 
-/// The handle of a thread that answers discovery requests on the peer port during a forced recovery. Dropping it stops the thread and frees the port.
+/// The handle of a thread that answers discovery requests on the peer port during a forced
+/// recovery. Dropping it stops the thread and frees the port.
 pub(in crate::server) struct RecoveryAnnouncer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
 struct AnnouncementHandler(Bytes);
@@ -20,7 +22,8 @@ impl RecoveryAnnouncer {
     pub(super) fn start(peers: PeerConfig, announcement: Bytes) -> io::Result<RecoveryAnnouncer> {
         let (stop, stopped) = oneshot::channel();
         let serve = async move || {
-            let transport = PeerTransport::start(peers, Rc::new(AnnouncementHandler(announcement)))?;
+            let transport =
+                PeerTransport::start(peers, Rc::new(AnnouncementHandler(announcement)))?;
             let _ = stopped.await;
             transport.shutdown().await;
             Ok::<_, PeerError>(())

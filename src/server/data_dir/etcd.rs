@@ -1,4 +1,5 @@
-//! Inspects the files that etcd or `etcdutl` has left in a data directory, so that a start can decide whether to import them.
+//! Inspects the files that etcd or `etcdutl` has left in a data directory, so that a start can
+//! decide whether to import them.
 
 use std::fs::{DirEntry, File};
 use std::io::{self, BufReader, Read};
@@ -7,7 +8,9 @@ use std::time::SystemTime;
 
 use crate::backup::etcd::bolt::BoltReader;
 use crate::backup::{BackupError, EtcdLog, StoredCluster, StoredMember};
-use crate::replica::lifecycle::startup::{DATABASE, EtcdFiles, EtcdMember, GUARD, OUTDATED_DATABASE};
+use crate::replica::lifecycle::startup::{
+    DATABASE, EtcdFiles, EtcdMember, GUARD, OUTDATED_DATABASE,
+};
 use crate::server::disk::{failed, read_range};
 use crate::server::network::storable_urls;
 use crate::server::settings::MAX_NODE_NAME_BYTES;
@@ -15,10 +18,12 @@ use crate::storage::FileName;
 use crate::types::MemberEntry;
 
 pub(super) const WAL_DIR: &str = "member/wal";
-/// The maximum number of bytes read from a WAL file when only its beginning is needed. It covers the whole WAL of an `etcdutl` restore, which has one small entry per member.
+/// The maximum number of bytes read from a WAL file when only its beginning is needed. It covers
+/// the whole WAL of an `etcdutl` restore, which has one small entry per member.
 const WAL_HEAD_BYTES: u64 = 1 << 20;
 
-/// The maximum number of bytes of a file that are checksummed. It covers a whole WAL file, because etcd starts a new one soon after 64 MB.
+/// The maximum number of bytes of a file that are checksummed. It covers a whole WAL file, because
+/// etcd starts a new one soon after 64 MB.
 const MAX_CHECKSUM_BYTES: u64 = 128 << 20;
 
 /// Describes the files of etcd in `dir`, if it has any. `wal_dir` is etcd's `--wal-dir`.
@@ -30,22 +35,32 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     }
 
     let data_checksum = if database.exists() { last_change_checksum(&database)? } else { 0 };
-    // Every start of etcd appends to its last WAL file, so the checksum of that file shows whether etcd has run again.
+    // Every start of etcd appends to its last WAL file, so the checksum of that file shows whether
+    // etcd has run again.
     let outer_log = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
-    let log_checksum = logs.last().or(outer_log.as_ref()).map(|log_checksum| checksum(log_checksum)).transpose()?.unwrap_or(0);
+    let log_checksum = logs
+        .last()
+        .or(outer_log.as_ref())
+        .map(|log_checksum| checksum(log_checksum))
+        .transpose()?
+        .unwrap_or(0);
     let is_restored = database.exists() && restored_member_id(dir, wal_dir).is_some();
     let fingerprint = data_checksum << 32 | log_checksum;
 
-    // etcd creates an empty database even when it then fails to start: at mökv's guard file, or because its cluster rejects a member without data. Such a database is ignored.
-    let is_created = database.metadata().is_ok_and(|metadata| metadata.len() > 0) || dir.join(GUARD).exists();
+    // etcd creates an empty database even when it then fails to start: at mökv's guard file, or
+    // because its cluster rejects a member without data. Such a database is ignored.
+    let is_created =
+        database.metadata().is_ok_and(|metadata| metadata.len() > 0) || dir.join(GUARD).exists();
     let is_empty = fingerprint == 0 && !is_restored && is_created;
 
-    // Compare modification times to detect whether etcd's files were written after the last start of mökv.
+    // Compare modification times to detect whether etcd's files were written after the last start
+    // of mökv.
     let [started_at, end_marked_at] =
         [FileName::Identity, FileName::LogEnd].map(|file| modified(dir.join(file.to_string())));
     let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
     let is_undated = is_restored && end_marked_at.is_some() && has_lost_timestamps(dir);
-    let is_newer = !is_undated && started_at.is_some() && logs.filter_map(modified).max() > started_at;
+    let is_newer =
+        !is_undated && started_at.is_some() && logs.filter_map(modified).max() > started_at;
     let may_be_ignored = is_undated || end_marked_at < started_at;
 
     Ok((!is_empty).then_some(EtcdFiles {
@@ -59,12 +74,15 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
 
 /// Returns whether `wal_dir` has the WAL of an etcd whose data directory is not `dir`.
 pub(super) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
-    let has_database = dir.join("member/snap").read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    let has_database =
+        dir.join("member/snap").read_dir().is_ok_and(|mut entries| entries.next().is_some());
     let lacks_log = has_database && logs(&dir.join(WAL_DIR)).is_empty();
     !lacks_log && !logs(wal_dir).is_empty()
 }
 
-/// Returns whether mökv's files in `dir` were copied without preserving their timestamps. A running server modifies several files over overlapping periods, whereas a copy completes each file before it creates the next.
+/// Returns whether mökv's files in `dir` were copied without preserving their timestamps. A running
+/// server modifies several files over overlapping periods, whereas a copy completes each file
+/// before it creates the next.
 fn has_lost_timestamps(dir: &Path) -> bool {
     let span = |entry: io::Result<DirEntry>| {
         let entry = entry.ok()?;
@@ -81,7 +99,8 @@ fn modified(path: PathBuf) -> Option<SystemTime> {
     path.metadata().and_then(|metadata| metadata.modified()).ok()
 }
 
-/// Returns a checksum of the newest key version in an etcd database, or 0 if it has no keys. A checksum of the whole file would change whenever etcd opens it.
+/// Returns a checksum of the newest key version in an etcd database, or 0 if it has no keys. A
+/// checksum of the whole file would change whenever etcd opens it.
 fn last_change_checksum(path: &Path) -> io::Result<u64> {
     let file = File::open(path).map_err(failed("read", path))?;
     let len_bytes = file.metadata()?.len();
@@ -97,7 +116,8 @@ fn last_change_checksum(path: &Path) -> io::Result<u64> {
     }
 }
 
-/// Returns the member id for which `etcdutl` has restored the files in `dir`. Returns `None` if they are not from a restore, or if etcd has run on them since.
+/// Returns the member id for which `etcdutl` has restored the files in `dir`. Returns `None` if
+/// they are not from a restore, or if etcd has run on them since.
 pub(super) fn restored_member_id(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
     let [path] = &own_logs(dir, wal_dir)[..] else { return None };
     let mut log = EtcdLog::default();
@@ -109,18 +129,20 @@ pub(super) fn restored_member_id(dir: &Path, wal_dir: Option<&Path>) -> Option<u
 pub(super) fn read_member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdMember>> {
     let mut databases = [DATABASE, OUTDATED_DATABASE].into_iter().map(|name| dir.join(name));
     let Some(database) = databases.find(|path| path.exists()) else { return Ok(None) };
-    let cluster = match File::open(&database).map_err(BackupError::Io).and_then(StoredCluster::read) {
+    let cluster = match File::open(&database).map_err(BackupError::Io).and_then(StoredCluster::read)
+    {
         Ok(cluster) => cluster,
         Err(BackupError::Io(error)) => return Err(failed("read", &database)(error)),
         Err(_) => return Ok(None),
     };
 
-    // For a frozen database, read the WAL from the applied index on, because a later entry may lift the freeze.
+    // For a frozen database, read the WAL from the applied index on, because a later entry may lift
+    // the freeze.
     let paths = own_logs(dir, wal_dir);
     let applied = cluster.consistent_index;
-    let first = paths
-        .iter()
-        .rposition(|path| first_index(path).is_some_and(|index| index <= applied.saturating_add(1)));
+    let first = paths.iter().rposition(|path| {
+        first_index(path).is_some_and(|index| index <= applied.saturating_add(1))
+    });
     let first = first.filter(|_| cluster.is_frozen() && database.ends_with(DATABASE));
 
     // Otherwise only the member id is needed, and every WAL file begins with it.
@@ -136,7 +158,10 @@ pub(super) fn read_member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Opti
     Ok((log.member != 0).then(|| EtcdMember {
         id: log.member,
         urls: own_member.map_or_default(|member| storable_urls(&member.peer_urls)),
-        others: reservations(&cluster, log.member).iter().filter_map(MemberEntry::overridden_addr).collect(),
+        others: reservations(&cluster, log.member)
+            .iter()
+            .filter_map(MemberEntry::overridden_addr)
+            .collect(),
         is_frozen: is_voter && first.is_some() && log.keeps_freeze(),
     }))
 }
@@ -163,7 +188,8 @@ fn logs(dir: &Path) -> Vec<PathBuf> {
     logs
 }
 
-/// Returns a checksum of a file's name and contents, up to the first chunk that is all zeros (preallocated space). The result is never 0.
+/// Returns a checksum of a file's name and contents, up to the first chunk that is all zeros
+/// (preallocated space). The result is never 0.
 fn checksum(path: &Path) -> io::Result<u64> {
     const CHUNK_BYTES: u64 = 64 << 10;
     let mut hasher = crc32fast::Hasher::new();
@@ -178,11 +204,18 @@ fn checksum(path: &Path) -> io::Result<u64> {
     Ok(hasher.finalize().max(1).into())
 }
 
-/// Returns a member list entry for each member of the etcd cluster except `own_id`. The entries are reserved for the servers that will replace these members.
+/// Returns a member list entry for each member of the etcd cluster except `own_id`. The entries are
+/// reserved for the servers that will replace these members.
 pub(super) fn reservations(cluster: &StoredCluster, own_id: u64) -> Vec<MemberEntry> {
     let to_entry = |StoredMember { id, mut name, peer_urls, is_learner }| {
         name.truncate(name.floor_char_boundary(MAX_NODE_NAME_BYTES));
-        MemberEntry { id, name, peer_urls: storable_urls(&peer_urls), is_learner, ..MemberEntry::default() }
+        MemberEntry {
+            id,
+            name,
+            peer_urls: storable_urls(&peer_urls),
+            is_learner,
+            ..MemberEntry::default()
+        }
     };
     cluster.members.iter().filter(|member| member.id != own_id).cloned().map(to_entry).collect()
 }

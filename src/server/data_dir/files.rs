@@ -1,4 +1,5 @@
-//! Implements the file operations of server startup (the `DataDirFiles` trait) on a real directory, with blocking calls.
+//! Implements the file operations of server startup (the `DataDirFiles` trait) on a real directory,
+//! with blocking calls.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,16 +7,20 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::{etcd, source};
-use crate::replica::lifecycle::startup::{RestoreInput, BoxedError, EtcdFiles, EtcdMember, FileOp, DataDirFiles, GUARD, GUARD_TEXT, MemberDir, find_member_dir, is_own_file};
+use crate::replica::lifecycle::startup::{
+    BoxedError, DataDirFiles, EtcdFiles, EtcdMember, FileOp, GUARD, GUARD_TEXT, MemberDir,
+    RestoreInput, find_member_dir, is_own_file,
+};
 use crate::runtime::private;
 use crate::server::disk::{StdDisk, failed, free_bytes, is_writable, read_range, write_behind};
 use crate::server::progress;
 use crate::server::settings::ServerSettings;
-use crate::storage::{BlockWrite, DiskReader, DiskOp, FileName};
+use crate::storage::{BlockWrite, DiskOp, DiskReader, FileName};
 
 /// The file on which a server holds its lock.
 pub const LOCK_FILE: &str = "LOCK";
-/// Reads of at least this size are of the log or a snapshot, and may log the progress of a slow start.
+/// Reads of at least this size are of the log or a snapshot, and may log the progress of a slow
+/// start.
 const BULK_READ_BYTES: usize = 1 << 20;
 
 /// Blocking access to a data directory, for startup and for commands that work on a stopped server.
@@ -42,21 +47,28 @@ impl StdFiles {
         if path.is_empty() { self.dir.clone() } else { self.dir.join(path) }
     }
 
-    /// Removes other users' permissions from the member's files, which a copy may have made accessible. The data directory itself keeps its mode, because it may hold files of other programs.
+    /// Removes other users' permissions from the member's files, which a copy may have made
+    /// accessible. The data directory itself keeps its mode, because it may hold files of other
+    /// programs.
     pub(in crate::server) fn exclude_others(&self) {
         for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
             let names = self.list(member_dir.relative_path()).unwrap_or_default();
             for name in names.iter().filter(|name| is_own_file(name) || *name == LOCK_FILE) {
-                // Only a file's owner may change its mode. The error is ignored, so that a server with access through its group still starts.
+                // Only a file's owner may change its mode. The error is ignored, so that a server
+                // with access through its group still starts.
                 let _ = private::exclude_others(&self.path(member_dir.relative_path()).join(name));
             }
         }
     }
 
-    /// Copies the guard file, which keeps etcd from starting on a migrated directory, into `--wal-dir`. With that flag, etcd looks for its WAL only there. Does nothing without the flag or the guard file.
+    /// Copies the guard file, which keeps etcd from starting on a migrated directory, into
+    /// `--wal-dir`. With that flag, etcd looks for its WAL only there. Does nothing without the
+    /// flag or the guard file.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
-        // Leave the WAL of another etcd directory alone: the operator needs that etcd to roll the migration back.
-        let own = self.etcd_wal_dir.as_ref().filter(|wal_dir| !etcd::is_foreign_log(&self.dir, wal_dir));
+        // Leave the WAL of another etcd directory alone: the operator needs that etcd to roll the
+        // migration back.
+        let own =
+            self.etcd_wal_dir.as_ref().filter(|wal_dir| !etcd::is_foreign_log(&self.dir, wal_dir));
         let Some(dir) = own.filter(|_| self.path(GUARD).exists()) else { return Ok(()) };
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
         let written = match fs::read(&path) {
@@ -67,7 +79,9 @@ impl StdFiles {
         written.and_then(|()| sync(&path)).and_then(|()| sync(dir)).map_err(failed("write", &path))
     }
 
-    /// Returns whether `error` only means that the subdirectory `member` belongs to etcd's user. It can be ignored if mökv's own files are at the top of the data directory, where its lock file is.
+    /// Returns whether `error` only means that the subdirectory `member` belongs to etcd's user. It
+    /// can be ignored if mökv's own files are at the top of the data directory, where its lock file
+    /// is.
     fn is_etcd_permission_error(&self, error: &io::Error) -> bool {
         error.kind() == io::ErrorKind::PermissionDenied && self.dir.join(LOCK_FILE).exists()
     }
@@ -77,7 +91,9 @@ impl DataDirFiles for StdFiles {
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let path = self.path(dir);
         match StdDisk::new(&path).list() {
-            Err(error) if dir.starts_with("member") && self.is_etcd_permission_error(&error) => Ok(Vec::new()),
+            Err(error) if dir.starts_with("member") && self.is_etcd_permission_error(&error) => {
+                Ok(Vec::new())
+            }
             names => names.map_err(failed("list", &path)),
         }
     }
@@ -121,7 +137,9 @@ impl DataDirFiles for StdFiles {
             FileOp::Storage(_, op) => execute_in(&path, op),
         };
 
-        // Syncing etcd's WAL directory makes a new guard file durable, so copy it to `--wal-dir` now. Only a full disk is an error here: a `--wal-dir` that this user can never write must not prevent the start, and is logged later.
+        // Syncing etcd's WAL directory makes a new guard file durable, so copy it to `--wal-dir`
+        // now. Only a full disk is an error here: a `--wal-dir` that this user can never write must
+        // not prevent the start, and is logged later.
         if matches!(op, FileOp::SyncDir(dir) if dir == etcd::WAL_DIR)
             && let Err(error) = self.guard_wal_dir()
             && error.kind() == io::ErrorKind::StorageFull
@@ -143,7 +161,8 @@ impl DataDirFiles for StdFiles {
     }
 
     fn import(&self) -> Result<RestoreInput, BoxedError> {
-        // Log now, because the import may take minutes, and the startup events are logged only after it.
+        // Log now, because the import may take minutes, and the startup events are logged only
+        // after it.
         match etcd::restored_member_id(&self.dir, self.etcd_wal_dir.as_deref()) {
             Some(_) => tracing::info!("taking over the data that etcdutl has restored"),
             None => tracing::info!("taking over the data of the frozen etcd"),
@@ -152,11 +171,14 @@ impl DataDirFiles for StdFiles {
     }
 }
 
-/// Returns the directory with the member's files in the data directory `dir`: `dir/member/mokv`, or else `dir` itself.
+/// Returns the directory with the member's files in the data directory `dir`: `dir/member/mokv`, or
+/// else `dir` itself.
 #[must_use]
 pub fn member_dir_of(dir: &Path) -> PathBuf {
     let files = StdFiles::at(dir);
-    files.path(find_member_dir(&files, MemberDir::DataDir).unwrap_or(MemberDir::DataDir).relative_path())
+    files.path(
+        find_member_dir(&files, MemberDir::DataDir).unwrap_or(MemberDir::DataDir).relative_path(),
+    )
 }
 
 /// Executes a storage op on the files in `dir`, with blocking calls.

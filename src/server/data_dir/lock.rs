@@ -1,6 +1,9 @@
 //! Keeps a second process out of a data directory.
 //!
-//! A server holds a lock (flock) on the file `LOCK_NAME` in its member directory. The kernel releases the lock however the process ends. The file contains the process id, but only for error messages and operators. If the top of the data directory has a `LOCK_NAME` too, it is also locked, which protects a member while it moves from there to `member/mokv`.
+//! A server holds a lock (flock) on the file `LOCK_NAME` in its member directory. The kernel
+//! releases the lock however the process ends. The file contains the process id, but only for error
+//! messages and operators. If the top of the data directory has a `LOCK_NAME` too, it is also
+//! locked, which protects a member while it moves from there to `member/mokv`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -12,10 +15,12 @@ use crate::runtime::private;
 use crate::server::disk::remedy;
 use crate::server::retry::retry;
 
-/// How long to wait for the lock. It may be held briefly by a preflight check, or by a killed server whose process the kernel is still tearing down.
+/// How long to wait for the lock. It may be held briefly by a preflight check, or by a killed
+/// server whose process the kernel is still tearing down.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The locks on a data directory: each locked `LOCK_NAME` file, with the directory that contains it. Dropping this releases them.
+/// The locks on a data directory: each locked `LOCK_NAME` file, with the directory that contains
+/// it. Dropping this releases them.
 #[derive(Debug, Default)]
 pub(in crate::server) struct DataDirLock(Vec<(PathBuf, File)>);
 
@@ -42,8 +47,13 @@ impl DataDirLockError {
 }
 
 impl DataDirLock {
-    /// Also locks the member directory `member_dir` within the data directory `dir`. Creates both if they do not exist.
-    pub(in crate::server) fn add(&mut self, dir: &Path, member_dir: &Path) -> Result<(), DataDirLockError> {
+    /// Also locks the member directory `member_dir` within the data directory `dir`. Creates both
+    /// if they do not exist.
+    pub(in crate::server) fn add(
+        &mut self,
+        dir: &Path,
+        member_dir: &Path,
+    ) -> Result<(), DataDirLockError> {
         if self.0.iter().any(|(held, _)| held == member_dir) {
             return Ok(());
         }
@@ -52,10 +62,12 @@ impl DataDirLock {
         let lock = || -> io::Result<File> {
             private::ensure_dir(dir)?;
             private::dir_builder().recursive(true).create(member_dir)?;
-            // Do not truncate the file: it may contain the process id of the server that holds the lock.
+            // Do not truncate the file: it may contain the process id of the server that holds the
+            // lock.
             let file = private::file_options().append(true).create(true).open(&path)?;
             retry(LOCK_TIMEOUT, || file.try_lock())?;
-            // Ignore a failed write, so that the member can run on a full disk. The file then has no process id.
+            // Ignore a failed write, so that the member can run on a full disk. The file then has
+            // no process id.
             let _ = fs::write(&path, format!("{}\n", std::process::id()));
             Ok(file)
         };
@@ -77,16 +89,21 @@ impl DataDirLock {
         Ok(())
     }
 
-    /// Deletes the lock files, and their directories if these are then empty. Errors are harmless and ignored.
+    /// Deletes the lock files, and their directories if these are then empty. Errors are harmless
+    /// and ignored.
     pub(in crate::server) fn remove(self) {
         for (member_dir, _locked) in self.0 {
-            let _ = fs::remove_file(member_dir.join(LOCK_FILE)).and_then(|()| fs::remove_dir(&member_dir));
+            let _ = fs::remove_file(member_dir.join(LOCK_FILE))
+                .and_then(|()| fs::remove_dir(&member_dir));
         }
     }
 }
 
 /// Locks the data directory `dir`, whose member has its files in `member_dir`.
-pub(in crate::server) fn lock(dir: &Path, member_dir: &Path) -> Result<DataDirLock, DataDirLockError> {
+pub(in crate::server) fn lock(
+    dir: &Path,
+    member_dir: &Path,
+) -> Result<DataDirLock, DataDirLockError> {
     let mut lock = DataDirLock::default();
     if dir.join(LOCK_FILE).exists() {
         lock.add(dir, dir)?;
@@ -94,7 +111,8 @@ pub(in crate::server) fn lock(dir: &Path, member_dir: &Path) -> Result<DataDirLo
     lock.add(dir, member_dir).map(|()| lock)
 }
 
-/// Takes a shared lock on `dir` without writing to it, because its disk may be full or read-only. If there is no lock file, no server runs there, and nothing is locked.
+/// Takes a shared lock on `dir` without writing to it, because its disk may be full or read-only.
+/// If there is no lock file, no server runs there, and nothing is locked.
 pub(in crate::server) fn lock_to_read(dir: &Path) -> Result<DataDirLock, DataDirLockError> {
     let member_dir = member_dir_of(dir);
     match File::open(member_dir.join(LOCK_FILE)) {

@@ -1,4 +1,5 @@
-//! Manages the data directory before a replica starts and after it ends: locks it, runs the startup logic (`replica::startup`) on real files and sockets, and restarts the process.
+//! Manages the data directory before a replica starts and after it ends: locks it, runs the startup
+//! logic (`replica::startup`) on real files and sockets, and restarts the process.
 
 mod announcer;
 mod etcd;
@@ -23,35 +24,44 @@ pub(super) use start::{NotStarted, start};
 
 use super::error::{ServeError, cannot_open};
 use super::settings::ServerSettings;
-use crate::replica::lifecycle::startup::{self, DATABASE, DataDirScan, MemberDir, OUTDATED_DATABASE};
+use crate::replica::lifecycle::startup::{
+    self, DATABASE, DataDirScan, MemberDir, OUTDATED_DATABASE,
+};
 
-/// Returns a message that lists the quarantine directories (data that earlier servers have set aside) with their sizes, or `None` if there are none.
+/// Returns a message that lists the quarantine directories (data that earlier servers have set
+/// aside) with their sizes, or `None` if there are none.
 pub(super) fn describe_quarantine(files: &StdFiles, member_dir: MemberDir) -> Option<String> {
     let describe = |(path, bytes): (String, u64)| {
         format!("{} has {} MiB", files.path(&path).display(), bytes.div_ceil(1 << 20))
     };
-    let copies = Vec::from_iter(startup::quarantined(files, member_dir).ok()?.into_iter().map(describe));
+    let copies =
+        Vec::from_iter(startup::quarantined(files, member_dir).ok()?.into_iter().map(describe));
     (!copies.is_empty()).then(|| format!("{}; delete what you no longer need", copies.join(", ")))
 }
 
-/// Returns whether `dir` has data that a server would recover. A directory that cannot be read is assumed to have some.
+/// Returns whether `dir` has data that a server would recover. A directory that cannot be read is
+/// assumed to have some.
 #[must_use]
 pub fn has_data(dir: &Path) -> bool {
-    DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).map_or(dir.is_dir(), |state| state.has_data)
+    DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir)
+        .map_or(dir.is_dir(), |state| state.has_data)
 }
 
 /// Returns whether a former member has moved its files in `dir` to a quarantine directory.
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
-    DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).is_ok_and(|state| state.is_former_member)
+    DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir)
+        .is_ok_and(|state| state.is_former_member)
 }
 
-/// Returns whether the member in `dir` is fenced, because a forced recovery has replaced its cluster.
+/// Returns whether the member in `dir` is fenced, because a forced recovery has replaced its
+/// cluster.
 pub(super) fn is_fenced(dir: &Path) -> bool {
     DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).is_ok_and(|state| state.is_fenced())
 }
 
-/// Returns whether the data directory already lists the cluster's members, so that the settings need not list them.
+/// Returns whether the data directory already lists the cluster's members, so that the settings
+/// need not list them.
 #[must_use]
 pub fn has_member_list(settings: &ServerSettings) -> bool {
     let state = DataDirScan::read(&StdFiles::new(settings), MemberDir::DataDir);
@@ -64,7 +74,8 @@ pub fn is_from_etcd(settings: &ServerSettings) -> bool {
     [DATABASE, OUTDATED_DATABASE].iter().any(|name| settings.data_dir.join(name).exists())
 }
 
-/// Removes the fence that a forced recovery has put on the member in `dir`, so that it can start again. Returns false if the member is not fenced.
+/// Removes the fence that a forced recovery has put on the member in `dir`, so that it can start
+/// again. Returns false if the member is not fenced.
 ///
 /// # Errors
 /// When `dir` has no member, a server uses it, or it cannot be written.

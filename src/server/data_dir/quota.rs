@@ -1,6 +1,8 @@
 //! Tracks whether the store's size quota is enforced.
 //!
-//! A new quota that the store already exceeds is waived, with a warning, until the store has been within it once. From then on it is enforced, and a marker file records that, so that a restart does not waive it again.
+//! A new quota that the store already exceeds is waived, with a warning, until the store has been
+//! within it once. From then on it is enforced, and a marker file records that, so that a restart
+//! does not waive it again.
 
 use std::cell::Cell;
 
@@ -21,7 +23,8 @@ impl QuotaStateTracker {
         QuotaStateTracker { state: Cell::new(state) }
     }
 
-    /// Handles a change of the quota's state since the last call: logs that it is waived, or persists that it is enforced.
+    /// Handles a change of the quota's state since the last call: logs that it is waived, or
+    /// persists that it is enforced.
     pub(in crate::server) fn update(
         &self,
         replica: &Replica<CallId>,
@@ -45,7 +48,8 @@ impl QuotaStateTracker {
             ),
             QuotaState::Enforced => {
                 let files = files.clone();
-                runtime::spawn(runtime::unblock(move || persist_enforcement(files, member_dir))).detach();
+                runtime::spawn(runtime::unblock(move || persist_enforcement(files, member_dir)))
+                    .detach();
             }
         }
     }

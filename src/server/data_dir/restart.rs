@@ -1,6 +1,9 @@
-//! Restarts the server within its own process, by `exec`: to heal corrupt data, to rejoin its cluster, to run a forced recovery, or because its cluster has changed.
+//! Restarts the server within its own process, by `exec`: to heal corrupt data, to rejoin its
+//! cluster, to run a forced recovery, or because its cluster has changed.
 //!
-//! All these changes thus go through the normal startup code. The restart needs no supervisor, and discards any corrupt memory. Its reason is passed to the new program in environment variables. Each value begins with the process id, so that any other process that inherits it ignores it.
+//! All these changes thus go through the normal startup code. The restart needs no supervisor, and
+//! discards any corrupt memory. Its reason is passed to the new program in environment variables.
+//! Each value begins with the process id, so that any other process that inherits it ignores it.
 
 use std::env;
 use std::os::unix::process::CommandExt;
@@ -15,23 +18,30 @@ use crate::server::{fail_stop, logging};
 use crate::storage::RecoveryError;
 use crate::types::ClusterId;
 
-/// The environment variable for a restart to heal. It has the process id, whether the corruption is on disk, and the error message.
+/// The environment variable for a restart to heal. It has the process id, whether the corruption is
+/// on disk, and the error message.
 const CORRUPTION_ENV: &str = "_MOKV_DAMAGE";
-/// The environment variable with the process id and a description of the corruption, without advice.
+/// The environment variable with the process id and a description of the corruption, without
+/// advice.
 const FINDING_ENV: &str = "_MOKV_FINDING";
-/// The environment variable for a restart to rejoin. It has the process id, the cluster id, and a line for each seed.
+/// The environment variable for a restart to rejoin. It has the process id, the cluster id, and a
+/// line for each seed.
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
-/// The environment variable with the process id and a line for each quarantine directory to delete once the server has rejoined.
+/// The environment variable with the process id and a line for each quarantine directory to delete
+/// once the server has rejoined.
 const QUARANTINES_ENV: &str = "_MOKV_ARCHIVES";
-/// The environment variable with the process id and the recovery that `mokv recover` has requested, in JSON.
+/// The environment variable with the process id and the recovery that `mokv recover` has requested,
+/// in JSON.
 const RECOVERY_ENV: &str = "_MOKV_RECOVERY";
-/// The environment variable with the process id and a file descriptor. The file lists the client connections that stay open across the restart, while they wait for the first leader.
+/// The environment variable with the process id and a file descriptor. The file lists the client
+/// connections that stay open across the restart, while they wait for the first leader.
 const CONNECTIONS_ENV: &str = "_MOKV_CONNECTIONS";
 
 /// Corruption that a running server has detected after its startup checks had passed.
 #[derive(Debug)]
 pub(in crate::server) struct DetectedCorruption {
-    /// True if a snapshot does not load or the log has lost its last entries. False if the store differs from that of a majority.
+    /// True if a snapshot does not load or the log has lost its last entries. False if the store
+    /// differs from that of a majority.
     pub(in crate::server) is_on_disk: bool,
     /// The description of the corruption without advice, logged if the server heals itself.
     pub(in crate::server) finding: String,
@@ -46,7 +56,11 @@ impl DetectedCorruption {
     }
 
     pub(in crate::server) fn from_file_error(error: &RecoveryError) -> DetectedCorruption {
-        DetectedCorruption { is_on_disk: true, finding: error.without_advice(), text: error.to_string() }
+        DetectedCorruption {
+            is_on_disk: true,
+            finding: error.without_advice(),
+            text: error.to_string(),
+        }
     }
 
     /// Returns the corruption that this process has restarted to heal, if that is why it restarted.
@@ -82,30 +96,37 @@ pub(in crate::server) fn inherited_recovery() -> Option<RecoveryOrder> {
     serde_json::from_str(&inherited_var(RECOVERY_ENV)?).ok()
 }
 
-/// Returns the client connections that this process has kept open across its restart. Later calls return none.
+/// Returns the client connections that this process has kept open across its restart. Later calls
+/// return none.
 #[allow(unsafe_code, reason = "only a number passes to the new program")]
 pub(in crate::server) fn inherited_connections() -> Vec<DetachedSocket> {
     static IS_TAKEN: AtomicBool = AtomicBool::new(false);
     let list = inherited_var(CONNECTIONS_ENV).filter(|_| !IS_TAKEN.swap(true, Ordering::Relaxed));
     let Some(list) = list.and_then(|fd| fd.parse().ok()) else { return Vec::new() };
-    // SAFETY: only `exec` sets the variable, with the id of this process, and it sets or removes it at each restart.
+    // SAFETY: only `exec` sets the variable, with the id of this process, and it sets or removes it
+    // at each restart.
     unsafe { runtime::inherited::inherit(list) }
 }
 
-/// Returns the value of an environment variable, but only if this same process has set it before its restart.
+/// Returns the value of an environment variable, but only if this same process has set it before
+/// its restart.
 fn inherited_var(name: &str) -> Option<String> {
     env::var(name).ok()?.strip_prefix(&format!("{} ", process::id())).map(str::to_owned)
 }
 
-/// Restarts the server by `exec`, to heal `corruption` if that is passed. For the peers and the disk, this is the same as a crash. Returns only if the `exec` fails.
+/// Restarts the server by `exec`, to heal `corruption` if that is passed. For the peers and the
+/// disk, this is the same as a crash. Returns only if the `exec` fails.
 pub(in crate::server) fn restart(corruption: Option<&DetectedCorruption>) {
     exec(corruption.into_iter().flat_map(|DetectedCorruption { is_on_disk, finding, text }| {
         [(CORRUPTION_ENV, format!("{is_on_disk} {text}")), (FINDING_ENV, finding.clone())]
     }));
 }
 
-/// Restarts a server that was removed for being unreachable too long, so that it joins its cluster again. Returns only if the `exec` fails.
-pub(in crate::server) fn restart_to_rejoin(RejoinPlan { cluster, seeds, quarantines }: &RejoinPlan) {
+/// Restarts a server that was removed for being unreachable too long, so that it joins its cluster
+/// again. Returns only if the `exec` fails.
+pub(in crate::server) fn restart_to_rejoin(
+    RejoinPlan { cluster, seeds, quarantines }: &RejoinPlan,
+) {
     exec([
         (REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n"))),
         (QUARANTINES_ENV, quarantines.join("\n")),
@@ -123,7 +144,8 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
 
     let mut args = env::args_os();
     let name = args.next().unwrap_or_default();
-    // Prefer the program's path, but fall back to `/proc/self/exe`: an upgrade may have replaced the file, and the reported path then does not exist.
+    // Prefer the program's path, but fall back to `/proc/self/exe`: an upgrade may have replaced
+    // the file, and the reported path then does not exist.
     let paths = env::current_exe().into_iter().chain([PathBuf::from("/proc/self/exe")]);
     let program = paths.into_iter().find(|path| path.exists());
 

@@ -1,12 +1,13 @@
-//! Opens the input of a restore: a backup file, or the database that etcd or `etcdutl` has left in the data directory.
+//! Opens the input of a restore: a backup file, or the database that etcd or `etcdutl` has left in
+//! the data directory.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use super::etcd;
-use crate::backup::{self, BackupFormat, ProgressFn, StoredCluster, RestoreTarget, kind_of};
+use crate::backup::{self, BackupFormat, ProgressFn, RestoreTarget, StoredCluster, kind_of};
 use crate::replica::MAX_MEMBERS;
-use crate::replica::lifecycle::startup::{RestoreInput, DATABASE};
+use crate::replica::lifecycle::startup::{DATABASE, RestoreInput};
 use crate::server::error::ServeError;
 use crate::server::host::machine;
 use crate::server::progress;
@@ -24,7 +25,8 @@ pub(in crate::server) fn open(
         return Err(NOT_A_FILE.into());
     }
     let mut file = File::open(path)?;
-    // A running etcd holds a lock on its database and overwrites its pages, so the file cannot be read consistently.
+    // A running etcd holds a lock on its database and overwrites its pages, so the file cannot be
+    // read consistently.
     if kind_of(&mut file) == BackupFormat::Etcd
         && let Err(TryLockError::WouldBlock) = file.try_lock_shared()
     {
@@ -33,7 +35,8 @@ pub(in crate::server) fn open(
     Ok(backup::VerifiedBackup::open(file, skips_hash, machine::memory_limit_bytes(0), progress)?)
 }
 
-/// Reads the database that `etcdutl` has restored in `dir`, or that a frozen etcd has left there. `max_memory_bytes` is the member's setting, and limits how much history is kept.
+/// Reads the database that `etcdutl` has restored in `dir`, or that a frozen etcd has left there.
+/// `max_memory_bytes` is the member's setting, and limits how much history is kept.
 pub(super) fn import(
     dir: &Path,
     wal_dir: Option<&Path>,
@@ -52,7 +55,8 @@ pub(super) fn import(
     let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
     let mut target = RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
     let (own_id, etcd_id, origin) = if let Some(own_id) = etcd::restored_member_id(dir, wal_dir) {
-        // Compute the origin before setting the bump. All members must get the same origin, even if only some of their clocks are far enough ahead to raise the revision.
+        // Compute the origin before setting the bump. All members must get the same origin, even if
+        // only some of their clocks are far enough ahead to raise the revision.
         let origin = verified.origin(&target);
         target.bump = verified.bump_after_etcdutl(machine::unix_ms());
         (own_id, 0, origin)
@@ -73,7 +77,8 @@ fn log_progress(stage: &'static str, bytes: u64, total_bytes: u64) {
     }
 }
 
-/// Converts a verified `backup` into the input of a restore, with only the parts that `target` keeps.
+/// Converts a verified `backup` into the input of a restore, with only the parts that `target`
+/// keeps.
 pub(in crate::server) fn select(
     backup: backup::VerifiedBackup,
     target: &RestoreTarget,

@@ -1,4 +1,5 @@
-//! Drives the startup state machine until the replica can run: executes its file operations, sends its requests to other servers, and logs its events.
+//! Drives the startup state machine until the replica can run: executes its file operations, sends
+//! its requests to other servers, and logs its events.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -9,11 +10,13 @@ use bytes::Bytes;
 
 use super::announcer::RecoveryAnnouncer;
 use super::files::StdFiles;
-use crate::replica::lifecycle::startup::{ForeignData, ReplicaStart, StartEvent, StartError, StartSequence};
-use crate::replica::{SPENT_FORCE_REMEDY, ResolvedSeeds};
+use crate::replica::lifecycle::startup::{
+    ForeignData, ReplicaStart, StartError, StartEvent, StartSequence,
+};
+use crate::replica::{ResolvedSeeds, SPENT_FORCE_REMEDY};
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use crate::runtime::{self, IoBackend, AsyncTimer, wait};
+use crate::runtime::{self, AsyncTimer, IoBackend, wait};
 use crate::server::error::ServeError;
 use crate::server::names::{self, HostCache};
 use crate::server::readiness::TimeoutExtension;
@@ -23,7 +26,8 @@ use crate::server::shared::{ServerPhase, SharedServerState};
 /// The timeout for resolving the names of the seeds and the other members.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The reason why a start has ended without a replica. It deliberately does not implement `Error`, so that `?` cannot box it and every caller must handle each case.
+/// The reason why a start has ended without a replica. It deliberately does not implement `Error`,
+/// so that `?` cannot box it and every caller must handle each case.
 #[derive(Debug)]
 pub(in crate::server) enum NotStarted {
     /// A signal has ended the start.
@@ -40,7 +44,8 @@ impl NotStarted {
     }
 }
 
-/// Blocks until the replica can run. Opens the peer port in the meantime if the start has to query other servers. After a forced recovery, the returned announcer still holds that port.
+/// Blocks until the replica can run. Opens the peer port in the meantime if the start has to query
+/// other servers. After a forced recovery, the returned announcer still holds that port.
 pub(in crate::server) fn start(
     startup: StartSequence,
     settings: &ServerSettings,
@@ -49,12 +54,16 @@ pub(in crate::server) fn start(
     shared: &SharedServerState,
 ) -> Result<(ReplicaStart, Option<RecoveryAnnouncer>), NotStarted> {
     let peers = PeerConfig { node: startup.requester_id(), ..peers.clone() };
-    let driver =
-        Rc::new(StartupDriver { startup: RefCell::new(startup), hosts, started_at: Instant::now() });
+    let driver = Rc::new(StartupDriver {
+        startup: RefCell::new(startup),
+        hosts,
+        started_at: Instant::now(),
+    });
     let mut files = StdFiles::new(settings);
 
     loop {
-        // Once a forced recovery is decided, the next step may take minutes. A thread answers the peers meanwhile.
+        // Once a forced recovery is decided, the next step may take minutes. A thread answers the
+        // peers meanwhile.
         let announcement = driver.startup.borrow().fixed_response();
         let announcer = announcement.map(|reply| RecoveryAnnouncer::start(peers.clone(), reply));
         let announcer = announcer.transpose().map_err(NotStarted::failed)?;
@@ -87,16 +96,19 @@ struct StartupDriver {
 }
 
 impl StartupDriver {
-    /// Advances the start as far as it can go without other servers, and logs its events. Returns the replica's initial state once the start is complete.
+    /// Advances the start as far as it can go without other servers, and logs its events. Returns
+    /// the replica's initial state once the start is complete.
     fn advance(&self, files: &mut StdFiles) -> Result<Option<ReplicaStart>, NotStarted> {
         let _extension = TimeoutExtension::begin(Duration::ZERO);
         let mut startup = self.startup.borrow_mut();
-        let replica_start = startup.advance(files, &|host| self.hosts.local_ips(host), self.now_ms());
+        let replica_start =
+            startup.advance(files, &|host| self.hosts.local_ips(host), self.now_ms());
         std::iter::from_fn(|| startup.next_event()).for_each(|event| log_event(event, files));
         replica_start.map_err(NotStarted::Rejected)
     }
 
-    /// Polls the other servers until the replica can run. Returns `None` if a forced recovery is decided before that.
+    /// Polls the other servers until the replica can run. Returns `None` if a forced recovery is
+    /// decided before that.
     async fn poll_peers(
         &self,
         files: &mut StdFiles,
@@ -111,7 +123,8 @@ impl StartupDriver {
             shared.note_running();
 
             let mut names =
-                [settings.member.start_join_addrs.clone(), self.startup.borrow().extra_addrs()].concat();
+                [settings.member.start_join_addrs.clone(), self.startup.borrow().extra_addrs()]
+                    .concat();
             names.retain(|name| *name != settings.bind_addr);
             let reported = unresolved.clone();
             let lookup = lookup::on_a_thread(move || names::resolve_seeds(&names, &reported));
@@ -190,13 +203,17 @@ fn log_event(event: StartEvent, files: &StdFiles) {
         StartEvent::NewServer(node) if ForeignData::find(files).is_some() => {
             info!(%node, "the data directory has only data of another program: this is a new server");
         }
-        StartEvent::NewServer(node) => info!(%node, "the data directory is empty: this is a new server"),
+        StartEvent::NewServer(node) => {
+            info!(%node, "the data directory is empty: this is a new server")
+        }
         StartEvent::TornWrite(file, offset) => {
             info!(%file, offset, "dropped a write that a crash had cut short");
         }
         StartEvent::Recovered(node, entries, snapshot) => {
             info!(%node, entries, snapshot = snapshot.0, "recovered");
         }
-        StartEvent::MarkerWriteFailed(error) => warn!(error, "cannot record which files of etcd are known"),
+        StartEvent::MarkerWriteFailed(error) => {
+            warn!(error, "cannot record which files of etcd are known")
+        }
     }
 }

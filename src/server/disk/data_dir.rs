@@ -1,6 +1,7 @@
 //! Executes [`DiskOp`]s on an executor.
 //!
-//! Writes to a deleted file succeed, although a restart would not find the data. The server therefore checks twice per second that its files still exist, and stops if one is gone.
+//! Writes to a deleted file succeed, although a restart would not find the data. The server
+//! therefore checks twice per second that its files still exist, and stops if one is gone.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +18,15 @@ use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
 use super::std_disk::{
-    StdDisk, classify_read, read_range_and_evict, uses_dsync, is_access_error, is_unusable, open_to_write,
+    StdDisk, classify_read, is_access_error, is_unusable, open_to_write, read_range_and_evict,
+    uses_dsync,
 };
 use crate::replica::DiskUse;
 use crate::runtime;
-use crate::storage::{BlockWrite, DiskReader, DiskOp, FileName};
+use crate::storage::{BlockWrite, DiskOp, DiskReader, FileName};
 
-/// The maximum number of files that are kept open. The least used one is closed first, and reopened when needed.
+/// The maximum number of files that are kept open. The least used one is closed first, and reopened
+/// when needed.
 const MAX_OPEN_FILES: usize = 32;
 
 /// The size of the chunks in which a removed file is freed. On a filesystem that is mounted with
@@ -34,25 +37,31 @@ const FREE_PAUSE_FACTOR: u32 = 4;
 /// The maximum pause after freeing a chunk. It is short because the space may be needed soon.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The minimum size of one write of zeros when a new file is preallocated. Under light load, a log append waits behind at most this much. That wait must be short even on a very slow disk, or the log's write window mistakes it for a slow flush and widens.
+/// The minimum size of one write of zeros when a new file is preallocated. Under light load, a log
+/// append waits behind at most this much. That wait must be short even on a very slow disk, or the
+/// log's write window mistakes it for a slow flush and widens.
 const MIN_ZEROS_BYTES: u64 = 64 << 10;
 /// The maximum size of one write of zeros when a new file is preallocated.
 const MAX_ZEROS_BYTES: u64 = 4 << 20;
 
-/// A lack of inodes is reported only if at least this much space is free. XFS and ZFS allocate inodes from free space, so they also report no free inodes when the disk is simply full.
+/// A lack of inodes is reported only if at least this much space is free. XFS and ZFS allocate
+/// inodes from free space, so they also report no free inodes when the disk is simply full.
 const MIN_FREE_BYTES_FOR_INODE_CHECK: u64 = 1 << 20;
 
-/// The advice for a filesystem that has run out of inodes. Deleting keys would not help, because it frees none.
+/// The advice for a filesystem that has run out of inodes. Deleting keys would not help, because it
+/// frees none.
 pub(crate) const FREE_INODES_ADVICE: &str =
     "to free inodes (`df -i`), delete files of other programs there, or enlarge the volume";
 
 /// Asynchronous access to a server's data directory. Only one executor writes to it.
 pub(crate) struct AsyncDisk {
     dir: PathBuf,
-    /// The files that a restart needs, whose existence is checked periodically. A file is left out while an op renames or removes it.
+    /// The files that a restart needs, whose existence is checked periodically. A file is left out
+    /// while an op renames or removes it.
     needed: RefCell<BTreeSet<FileName>>,
     open: RefCell<BTreeMap<FileName, Rc<runtime::DirectFile>>>,
-    /// The cached total size of the files. It is reset to `None` when an op completes, and measured again later.
+    /// The cached total size of the files. It is reset to `None` when an op completes, and measured
+    /// again later.
     data_bytes: Cell<Option<u64>>,
     /// The bytes of all durable writes so far. Nearly all of them are appends to the log.
     logged_bytes: Cell<u64>,
@@ -67,7 +76,8 @@ impl AsyncDisk {
     /// When it cannot be read.
     pub(crate) fn open(dir: &Path) -> io::Result<AsyncDisk> {
         let names = StdDisk::new(dir).list().map_err(failed("list", dir))?;
-        let needed = names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed_for_restart);
+        let needed =
+            names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed_for_restart);
         let needed = RefCell::new(needed.collect());
         let removed = start_freeing().map_err(failed("start a thread for", dir))?;
         let (open, data_bytes, logged_bytes) = Default::default();
@@ -83,7 +93,8 @@ impl AsyncDisk {
         let files: Vec<_> = self.needed.borrow().iter().map(expected).collect();
         let dir = self.dir.clone();
 
-        // `Some(0)` is a placeholder. An op that completes during the measurement resets it to `None`, and the result is then not cached.
+        // `Some(0)` is a placeholder. An op that completes during the measurement resets it to
+        // `None`, and the result is then not cached.
         let known_bytes = self.data_bytes.replace(Some(0));
         let measure = move || {
             let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
@@ -96,7 +107,8 @@ impl AsyncDisk {
         self.data_bytes.update(|unchanged| unchanged.and(Some(used.data_bytes)));
 
         let Some((file, path, id)) = gone else { return Ok(used) };
-        // An op may have changed the file during the check, so check again. This second check does not yield, so no op can interfere.
+        // An op may have changed the file during the check, so check again. This second check does
+        // not yield, so no op can interfere.
         if !self.needed.borrow().contains(&file) || id != self.id(file) || !is_gone(&path, id) {
             return Ok(used);
         }
@@ -104,7 +116,8 @@ impl AsyncDisk {
         Err(io::Error::other(format!("{path} was deleted, moved or replaced while the server ran")))
     }
 
-    /// Executes `op`. Several ops may be in flight at once, within the ordering rules of the `storage` module.
+    /// Executes `op`. Several ops may be in flight at once, within the ordering rules of the
+    /// `storage` module.
     ///
     /// The caller must not drop the future before it ends: a write could remain in flight.
     ///
@@ -151,7 +164,8 @@ impl AsyncDisk {
         read.map_err(classify_read).map_err(failed("read", &self.path(file)))
     }
 
-    /// Reads like [`read_at`](Self::read_at), but does not keep the file open. Used for files that an op may rename or replace.
+    /// Reads like [`read_at`](Self::read_at), but does not keep the file open. Used for files that
+    /// an op may rename or replace.
     ///
     /// # Errors
     /// When the file does not exist or cannot be read.
@@ -166,7 +180,8 @@ impl AsyncDisk {
         read.map_err(classify_read).map_err(failed("read", &path))
     }
 
-    /// Reads a part of the log that this server is about to apply. Uses the page cache, which still has the data from the verification at startup.
+    /// Reads a part of the log that this server is about to apply. Uses the page cache, which still
+    /// has the data from the verification at startup.
     ///
     /// # Errors
     /// When the file does not exist or cannot be read.
@@ -177,7 +192,8 @@ impl AsyncDisk {
         len_bytes: usize,
     ) -> io::Result<Bytes> {
         let path = self.path(file);
-        let load = move || read_range_and_evict(&path, offset, len_bytes).map_err(failed("read", &path));
+        let load =
+            move || read_range_and_evict(&path, offset, len_bytes).map_err(failed("read", &path));
         runtime::unblock(load).await.map(Bytes::from)
     }
 
@@ -189,7 +205,8 @@ impl AsyncDisk {
         let removed = self.removed.clone();
         let remove = move |dir: PathBuf| {
             let open = |entry: fs::DirEntry| OpenOptions::new().write(true).open(entry.path()).ok();
-            let is_file = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|file_type| file_type.is_file());
+            let is_file =
+                |entry: &fs::DirEntry| entry.file_type().is_ok_and(|file_type| file_type.is_file());
             let files: Vec<_> =
                 fs::read_dir(&dir)?.flatten().filter(is_file).filter_map(open).collect();
             fs::remove_dir_all(&dir).map_err(failed("remove", &dir))?;
@@ -201,7 +218,8 @@ impl AsyncDisk {
 
     async fn create(&self, file: FileName, len_bytes: u64) -> io::Result<()> {
         let path = self.path(file);
-        // Check the free space first. Filling the disk could prevent the next snapshot, which is what would free space.
+        // Check the free space first. Filling the disk could prevent the next snapshot, which is
+        // what would free space.
         if free_bytes(&self.dir).is_some_and(|free_bytes| free_bytes < len_bytes) {
             return Err(failed("create", &path)(io::ErrorKind::StorageFull.into()));
         }
@@ -209,7 +227,8 @@ impl AsyncDisk {
         self.forget(&[file]);
         let open = async || runtime::DirectFile::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
         let created = match open().await {
-            // An existing file of this name may belong to another user, or be a dangling symlink. Remove it, and retry.
+            // An existing file of this name may belong to another user, or be a dangling symlink.
+            // Remove it, and retry.
             Err(error) if is_unusable(&error) && self.remove(file).await.is_ok() => open().await,
             created => created,
         };
@@ -230,7 +249,11 @@ impl AsyncDisk {
 
     /// Writes zeros from the start of the file to `len_bytes`.
     ///
-    /// The writes adapt to the load, because a saturated disk is shared in proportion to the bytes in flight. With small writes of zeros, a busy log would fill its segment before the next one is ready, and all client writes would stall. Each write is therefore twice as large as what the log has written since the previous one. Before the first segment exists, no append can be delayed, so the maximum size is used.
+    /// The writes adapt to the load, because a saturated disk is shared in proportion to the bytes
+    /// in flight. With small writes of zeros, a busy log would fill its segment before the next one
+    /// is ready, and all client writes would stall. Each write is therefore twice as large as what
+    /// the log has written since the previous one. Before the first segment exists, no append can
+    /// be delayed, so the maximum size is used.
     async fn write_zeros(&self, file: &runtime::DirectFile, len_bytes: u64) -> io::Result<()> {
         let has_log = self.needed.borrow().iter().any(|name| matches!(name, FileName::Segment(_)));
         let min_chunk_bytes = if has_log { MIN_ZEROS_BYTES } else { MAX_ZEROS_BYTES };
@@ -275,7 +298,8 @@ impl AsyncDisk {
         let unlink = {
             let path = path.clone();
             move || {
-                // Keep the file open across the unlink, so that its blocks can be freed gradually. If it cannot be opened, they are freed at once.
+                // Keep the file open across the unlink, so that its blocks can be freed gradually.
+                // If it cannot be opened, they are freed at once.
                 let open = open_to_write(&path).ok();
                 fs::remove_file(&path).map(|()| open)
             }
@@ -283,7 +307,8 @@ impl AsyncDisk {
         let removed = runtime::unblock(unlink).await;
         self.forget(&[file]);
 
-        // Failing to remove an old snapshot or a spare segment only wastes space, so it is not fatal. An operator may have made the file immutable as a backup.
+        // Failing to remove an old snapshot or a spare segment only wastes space, so it is not
+        // fatal. An operator may have made the file immutable as a backup.
         let may_stay = matches!(file, FileName::Snapshot(_) | FileName::Spare(_));
         match removed.map_err(failed("remove", &path)) {
             Ok(Some(open)) => self.removed.send(open).expect("the thread outlasts the disk"),
@@ -297,7 +322,8 @@ impl AsyncDisk {
     }
 
     async fn sync_dir(&self) -> io::Result<()> {
-        // Use a full `fsync`: on some filesystems, `fdatasync` does not make a new directory entry durable.
+        // Use a full `fsync`: on some filesystems, `fdatasync` does not make a new directory entry
+        // durable.
         let dir = self.dir.clone();
         let synced = runtime::unblock(move || File::open(dir)?.sync_all()).await;
         synced.map_err(failed("sync", &self.dir))
@@ -320,7 +346,8 @@ impl AsyncDisk {
     fn keep_open(&self, file: FileName, open: Rc<runtime::DirectFile>) {
         let mut files = self.open.borrow_mut();
         if files.len() >= MAX_OPEN_FILES {
-            // The smallest `FileName` is the least used: first the metadata files, which rarely change, then the oldest segments.
+            // The smallest `FileName` is the least used: first the metadata files, which rarely
+            // change, then the oldest segments.
             files.pop_first();
         }
         files.insert(file, open);
@@ -335,13 +362,15 @@ impl AsyncDisk {
         }
     }
 
-    /// Records that `file` was just created or replaced: closes any old descriptor, and starts checking its existence if a restart needs it.
+    /// Records that `file` was just created or replaced: closes any old descriptor, and starts
+    /// checking its existence if a restart needs it.
     fn remember(&self, file: FileName) {
         self.open.borrow_mut().remove(&file);
         self.needed.borrow_mut().extend(Some(file).filter(is_needed_for_restart));
     }
 
-    /// Returns the device and inode of `file` if it is open. Closed files have no stable id, because some filesystems renumber them.
+    /// Returns the device and inode of `file` if it is open. Closed files have no stable id,
+    /// because some filesystems renumber them.
     fn id(&self, file: FileName) -> Option<(u64, u64)> {
         self.open.borrow().get(&file).map(|open| open.id)
     }
@@ -362,8 +391,8 @@ fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
     Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// Returns the number of files that can still be created at `path`. Returns `None` if its filesystem is full anyway,
-/// or reports no inodes, as Btrfs does.
+/// Returns the number of files that can still be created at `path`. Returns `None` if its
+/// filesystem is full anyway, or reports no inodes, as Btrfs does.
 pub(crate) fn free_inodes(path: &Path) -> Option<u64> {
     let dir = closest_existing(path);
     let has_space = free_bytes(dir).is_none_or(|bytes| bytes >= MIN_FREE_BYTES_FOR_INODE_CHECK);
@@ -394,7 +423,8 @@ pub(crate) fn remedy(path: &Path, error: &io::Error) -> Option<&'static str> {
 
 /// Returns the total size of the files in `dir`. A file that cannot be read counts as 0.
 fn data_bytes(dir: &Path) -> u64 {
-    let files = fs::read_dir(dir).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
+    let files =
+        fs::read_dir(dir).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
     files.filter(fs::Metadata::is_file).map(|file| file.len()).sum()
 }
 
@@ -403,10 +433,13 @@ fn is_needed_for_restart(file: &FileName) -> bool {
     uses_dsync(file) || matches!(file, FileName::Snapshot(_) | FileName::BootstrapProposal)
 }
 
-/// Returns whether `path` is missing or empty, or names another file than the one with the device and inode `id`.
+/// Returns whether `path` is missing or empty, or names another file than the one with the device
+/// and inode `id`.
 fn is_gone(path: &Path, id: Option<(u64, u64)>) -> bool {
     match fs::metadata(path) {
-        Ok(metadata) => metadata.len() == 0 || id.is_some_and(|id| id != (metadata.dev(), metadata.ino())),
+        Ok(metadata) => {
+            metadata.len() == 0 || id.is_some_and(|id| id != (metadata.dev(), metadata.ino()))
+        }
         Err(error) => matches!(
             error.kind(),
             ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle
@@ -414,12 +447,15 @@ fn is_gone(path: &Path, id: Option<(u64, u64)>) -> bool {
     }
 }
 
-/// Starts a thread that frees the blocks of removed files in chunks, by truncating them step by step. Simply closing such a file would free all blocks at once, and on some filesystems, freeing hundreds of MiB blocks all writes for seconds.
+/// Starts a thread that frees the blocks of removed files in chunks, by truncating them step by
+/// step. Simply closing such a file would free all blocks at once, and on some filesystems, freeing
+/// hundreds of MiB blocks all writes for seconds.
 fn start_freeing() -> io::Result<Sender<File>> {
     let (sender, removed) = mpsc::channel::<File>();
     let free = move || {
         for file in removed {
-            // Do not truncate a file that still has a hard link elsewhere, because that link may be a backup.
+            // Do not truncate a file that still has a hard link elsewhere, because that link may be
+            // a backup.
             let unlinked = file.metadata().ok().filter(|metadata| metadata.nlink() == 0);
             let mut len_bytes = unlinked.map_or(0, |metadata| metadata.len());
             while len_bytes > 0 {
@@ -443,7 +479,8 @@ pub(crate) fn may_retry(op: &DiskOp, error: &io::Error) -> bool {
     error.kind() == ErrorKind::StorageFull && op.can_wait_for_space()
 }
 
-/// Returns a function that adds `action` and `path` to an I/O error. All forms of a full disk become `StorageFull`.
+/// Returns a function that adds `action` and `path` to an I/O error. All forms of a full disk
+/// become `StorageFull`.
 pub(crate) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |source| {
         let cause = format!("cannot {action} {}: {source}", path.display());

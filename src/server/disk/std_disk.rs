@@ -1,6 +1,8 @@
 //! Reads a data directory with blocking calls, before any executor runs.
 //!
-//! After a crash, a start first waits for the old process's writes that the kernel still has in flight. The start needs no free disk space, and ignores a spare segment or a `log-end` file that it could not write later.
+//! After a crash, a start first waits for the old process's writes that the kernel still has in
+//! flight. The start needs no free disk space, and ignores a spare segment or a `log-end` file that
+//! it could not write later.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -38,15 +40,23 @@ impl StdDisk {
         StdDisk { dir: dir.to_owned() }
     }
 
-    /// Waits for the in-flight writes of a process that was just killed. The kernel may still execute them, and they would overwrite newer data. Returns false if the wait is cancelled because `is_stopping` returns true.
+    /// Waits for the in-flight writes of a process that was just killed. The kernel may still
+    /// execute them, and they would overwrite newer data. Returns false if the wait is cancelled
+    /// because `is_stopping` returns true.
     ///
     /// # Errors
     /// When a file cannot be opened or locked.
-    pub(crate) fn wait_for_pending_writes(&self, is_stopping: impl Fn() -> bool) -> io::Result<bool> {
-        let names = BTreeSet::from_iter(self.list()?.iter().filter_map(|entry_name| FileName::parse(entry_name)));
+    pub(crate) fn wait_for_pending_writes(
+        &self,
+        is_stopping: impl Fn() -> bool,
+    ) -> io::Result<bool> {
+        let names = BTreeSet::from_iter(
+            self.list()?.iter().filter_map(|entry_name| FileName::parse(entry_name)),
+        );
         for name in names {
             let file = match open_to_write(&self.path(name)) {
-                // Skip a file that cannot be opened for writing, if the server will only replace, remove or read it.
+                // Skip a file that cannot be opened for writing, if the server will only replace,
+                // remove or read it.
                 Err(error) if is_unusable(&error) && !uses_dsync(&name) => continue,
                 Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
                 Ok(file) => file,
@@ -82,7 +92,8 @@ impl StdDisk {
 impl DiskReader for StdDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let names = fs::read_dir(&self.dir)?.map(|entry| {
-            // The lossy conversion is safe: the server's file names are ASCII, so a name that is not UTF-8 never matches one.
+            // The lossy conversion is safe: the server's file names are ASCII, so a name that is
+            // not UTF-8 never matches one.
             entry.map(|entry| entry.file_name().to_string_lossy().into_owned())
         });
         names.collect()
@@ -111,17 +122,20 @@ pub(crate) fn is_writable(path: &Path) -> bool {
     open_to_write(path).is_ok()
 }
 
-/// Returns whether `error` is caused by the owner, the mode or the type of a file, and not by a disk fault.
+/// Returns whether `error` is caused by the owner, the mode or the type of a file, and not by a
+/// disk fault.
 pub(super) fn is_access_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::IsADirectory)
 }
 
-/// Returns whether `error` is an [access error](is_access_error), or means that the file is a dangling symlink.
+/// Returns whether `error` is an [access error](is_access_error), or means that the file is a
+/// dangling symlink.
 pub(super) fn is_unusable(error: &io::Error) -> bool {
     is_access_error(error) || error.kind() == io::ErrorKind::NotFound
 }
 
-/// Returns whether `file` is still locked by a [`runtime::File`](crate::runtime::File). The kernel keeps that lock until the last in-flight write has completed.
+/// Returns whether `file` is still locked by a [`runtime::File`](crate::runtime::File). The kernel
+/// keeps that lock until the last in-flight write has completed.
 fn is_open_for_writes(file: &File) -> io::Result<bool> {
     match file.try_lock() {
         Ok(()) => file.unlock().map(|()| false),
@@ -130,10 +144,13 @@ fn is_open_for_writes(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Waits for the direct writes in flight on `file`, as a side effect of `fallocate`. This is needed after releases up to 0.4.0, which do not lock their files. Preserves the modification time, which a start uses to classify a directory of release 0.3.0.
+/// Waits for the direct writes in flight on `file`, as a side effect of `fallocate`. This is needed
+/// after releases up to 0.4.0, which do not lock their files. Preserves the modification time,
+/// which a start uses to classify a directory of release 0.3.0.
 fn wait_for_direct_writes(file: &File) -> io::Result<()> {
     let modified = file.metadata()?.modified()?;
-    // Only the owner of a file can restore its modification time, so fail here, before `fallocate` changes it.
+    // Only the owner of a file can restore its modification time, so fail here, before `fallocate`
+    // changes it.
     file.set_modified(modified)?;
     let waited = fallocate(file, FallocateFlags::KEEP_SIZE, 0, 1);
     file.set_modified(modified).and(waited.map_err(Into::into))
@@ -144,11 +161,17 @@ pub(crate) fn read_range(path: &Path, offset: u64, len_bytes: usize) -> io::Resu
     read_from(&File::open(path)?, offset, len_bytes)
 }
 
-/// Reads like [`read_range`], and then drops the bytes from the page cache. Used for data that will not be read again.
-pub(super) fn read_range_and_evict(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+/// Reads like [`read_range`], and then drops the bytes from the page cache. Used for data that will
+/// not be read again.
+pub(super) fn read_range_and_evict(
+    path: &Path,
+    offset: u64,
+    len_bytes: usize,
+) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let bytes = read_from(&file, offset, len_bytes)?;
-    // The page cache drops only whole units. Start one unit earlier, to include a unit that began in the previous read.
+    // The page cache drops only whole units. Start one unit earlier, to include a unit that began
+    // in the previous read.
     let start = offset.saturating_sub(CACHE_UNIT_BYTES);
     if let Some(len) = NonZeroU64::new(offset + bytes.len() as u64 - start) {
         // A failure is harmless: the kernel drops the pages anyway when it needs the memory.
@@ -157,7 +180,9 @@ pub(super) fn read_range_and_evict(path: &Path, offset: u64, len_bytes: usize) -
     Ok(bytes)
 }
 
-/// Limits the dirty pages of a large file, so that a log on the same disk never queues behind a large writeback. Call it after each write. Once per [`WRITEBACK_BYTES`], it waits for the previous writeback, starts the next, and drops the written pages from the cache.
+/// Limits the dirty pages of a large file, so that a log on the same disk never queues behind a
+/// large writeback. Call it after each write. Once per [`WRITEBACK_BYTES`], it waits for the
+/// previous writeback, starts the next, and drops the written pages from the cache.
 pub(crate) fn write_behind(file: &File, written: Range<u64>) -> io::Result<()> {
     if written.start / WRITEBACK_BYTES == written.end / WRITEBACK_BYTES {
         return Ok(());
@@ -165,13 +190,15 @@ pub(crate) fn write_behind(file: &File, written: Range<u64>) -> io::Result<()> {
     #[allow(unsafe_code, reason = "no dependency wraps this call")]
     // SAFETY: the file is open, and the call takes no pointer.
     let waited = unsafe { sync_file_range(file.as_raw_fd(), 0, 0, SYNC_FILE_RANGE_WAIT_BEFORE) };
-    // Ignore the errors of a sandbox that lacks the call. Any other error must be returned now: the kernel reports a failed writeback only once, so the final sync would miss it.
+    // Ignore the errors of a sandbox that lacks the call. Any other error must be returned now: the
+    // kernel reports a failed writeback only once, so the final sync would miss it.
     if let Err(error) = nix::Error::result(waited)
         && !matches!(error, nix::Error::ENOSYS | nix::Error::EPERM | nix::Error::EINVAL)
     {
         return Err(error.into());
     }
-    // `DontNeed` also starts the writeback. A failure is harmless, because the final sync writes the pages anyway.
+    // `DontNeed` also starts the writeback. A failure is harmless, because the final sync writes
+    // the pages anyway.
     let _ = fadvise(file, 0, NonZeroU64::new(written.end), Advice::DontNeed);
     Ok(())
 }
@@ -193,7 +220,8 @@ fn read_from(file: &File, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> 
     Ok(bytes)
 }
 
-/// Converts the errors with which devices and filesystems report bad sectors and checksum mismatches to the kind [`UNREADABLE`]. Returns other errors unchanged.
+/// Converts the errors with which devices and filesystems report bad sectors and checksum
+/// mismatches to the kind [`UNREADABLE`]. Returns other errors unchanged.
 pub(super) fn classify_read(error: io::Error) -> io::Error {
     match Errno::from_io_error(&error) {
         Some(Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG | Errno::UCLEAN) => {
@@ -203,7 +231,9 @@ pub(super) fn classify_read(error: io::Error) -> io::Error {
     }
 }
 
-/// Returns whether `file` is opened with `O_DSYNC`, because each write to it is acknowledged separately. Other files are written as a whole and synced once, except `log-end`, which is written only occasionally.
+/// Returns whether `file` is opened with `O_DSYNC`, because each write to it is acknowledged
+/// separately. Other files are written as a whole and synced once, except `log-end`, which is
+/// written only occasionally.
 pub(super) fn uses_dsync(file: &FileName) -> bool {
     match file {
         FileName::Identity | FileName::HardState | FileName::Segment(_) => true,

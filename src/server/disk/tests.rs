@@ -11,7 +11,8 @@ use super::{AsyncDisk, StdDisk};
 use crate::proto::mvccpb::KeyValue;
 use crate::runtime::{self, IoBackend};
 use crate::storage::{
-    DiskOp, FileName, ServerIdentity, RecoveredState, SnapshotEncoder, SnapshotSource, DurableStorage, read_snapshot,
+    DiskOp, DurableStorage, FileName, RecoveredState, ServerIdentity, SnapshotEncoder,
+    SnapshotSource, read_snapshot,
 };
 use crate::types::{
     ClusterId, Command, Entry, EntryBuilder, EntryKind, HardState, Index, NodeId, SnapshotMeta,

@@ -1,10 +1,12 @@
-//! Background tasks that react to the member addresses in the Raft configuration: they update the trusted TLS hosts, restart the server after its address has changed, and warn if its address may be wrong.
+//! Background tasks that react to the member addresses in the Raft configuration: they update the
+//! trusted TLS hosts, restart the server after its address has changed, and warn if its address may
+//! be wrong.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::driver::ReplicaDriver;
-use crate::replica::lifecycle::startup::{AdvertisedAddress, StoredMemberEntry, PeerSettings};
+use crate::replica::lifecycle::startup::{AdvertisedAddress, PeerSettings, StoredMemberEntry};
 use crate::replica::{AddressLocality, NotReadyReason};
 use crate::rpc::lookup;
 use crate::rpc::tls::TlsContext;
@@ -19,34 +21,47 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(500);
 /// How long after its start a server without a leader warns that its own address may be the cause.
 const ADVICE_DELAY: Duration = Duration::from_secs(5);
 
-/// Logs advice once if this server has no leader shortly after its start, and its address may be the cause. The replica does not report this case: a server with an outdated address still reaches a majority, although the leader cannot reach it.
+/// Logs advice once if this server has no leader shortly after its start, and its address may be
+/// the cause. The replica does not report this case: a server with an outdated address still
+/// reaches a majority, although the leader cannot reach it.
 pub(super) async fn warn_if_leaderless(driver: Rc<ReplicaDriver>) {
     AsyncTimer::new(ADVICE_DELAY).await;
     let replica = driver.replica();
-    if let (Some(NotReadyReason::NoLeader), Some(note)) = (replica.not_ready_reason(), replica.advice_note()) {
+    if let (Some(NotReadyReason::NoLeader), Some(note)) =
+        (replica.not_ready_reason(), replica.advice_note())
+    {
         tracing::warn!("on this server: {}", note.advice(&driver.context.flag_names));
     }
 }
 
-/// Passes the addresses of the seeds, the members and the reserved member entries to `tls`, which accepts a peer's wildcard certificate if it covers one of these hosts.
+/// Passes the addresses of the seeds, the members and the reserved member entries to `tls`, which
+/// accepts a peer's wildcard certificate if it covers one of these hosts.
 pub(super) fn trust_members(driver: &ReplicaDriver, tls: &TlsContext, seeds: &[String]) {
     let replica = driver.replica();
     let configuration = replica.raft().configuration();
     let members = configuration.members.values().map(|member| member.peer_addr.clone());
-    let listed = configuration.member_list.entries.iter().flat_map(|entry| addresses(&entry.peer_urls));
+    let listed =
+        configuration.member_list.entries.iter().flat_map(|entry| addresses(&entry.peer_urls));
     tls.set_members(members.chain(listed).chain(seeds.iter().cloned()));
 }
 
-/// Restarts the server if its advertised address does not lead to it, but the address stored in the configuration now does, as after `member update`. The next start advertises the stored address.
-pub(super) async fn restart_on_address_change(driver: Rc<ReplicaDriver>, settings: PeerSettings, current: AdvertisedAddress) {
+/// Restarts the server if its advertised address does not lead to it, but the address stored in the
+/// configuration now does, as after `member update`. The next start advertises the stored address.
+pub(super) async fn restart_on_address_change(
+    driver: Rc<ReplicaDriver>,
+    settings: PeerSettings,
+    current: AdvertisedAddress,
+) {
     let node = driver.replica().storage().identity().node;
     let mut last_checked = None;
     while !current.leads_here() {
         let stored_entry = StoredMemberEntry::of(driver.replica().raft().configuration(), node);
-        // Wait after reading the entry, so that it is durable and `member update` has sent its response before a restart.
+        // Wait after reading the entry, so that it is durable and `member update` has sent its
+        // response before a restart.
         AsyncTimer::new(INTERVAL).await;
 
-        // If the address belongs to another machine and the directory may be a copy, DNS may still be updated. Keep resolving the address then, even if the entry is unchanged.
+        // If the address belongs to another machine and the directory may be a copy, DNS may still
+        // be updated. Keep resolving the address then, even if the entry is unchanged.
         let awaits_dns = match current.locality {
             AddressLocality::Local | AddressLocality::Unknown => false,
             AddressLocality::Foreign => driver.replica().may_be_copy(),

@@ -1,14 +1,18 @@
-//! Passes client calls between the service on the first executor and the connections on all executors, and executes the service's actions.
+//! Passes client calls between the service on the first executor and the connections on all
+//! executors, and executes the service's actions.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::driver::ReplicaDriver;
-use crate::rpc::client_port::{ServiceBackend, OutputRouter};
+use crate::rpc::client_port::{OutputRouter, ServiceBackend};
 use crate::runtime;
-use crate::service::{ServiceAction, CallId, CallInput, ExecutorMessage, Method, MethodMode, OverloadCause};
+use crate::service::{
+    CallId, CallInput, ExecutorMessage, Method, MethodMode, OverloadCause, ServiceAction,
+};
 
-/// How long the service works on runnable calls before it yields, so that the executor can poll for new I/O.
+/// How long the service works on runnable calls before it yields, so that the executor can poll for
+/// new I/O.
 const WORK_SLICE: Duration = Duration::from_millis(1);
 
 impl ServiceBackend for ReplicaDriver {
@@ -53,7 +57,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Submits the pending password jobs to the bcrypt threads, and passes each result back to the service.
+    /// Submits the pending password jobs to the bcrypt threads, and passes each result back to the
+    /// service.
     pub(super) fn start_jobs(self: &Rc<Self>) {
         for (call, job) in self.jobs.take() {
             let driver = Rc::clone(self);
@@ -66,7 +71,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Executes all pending actions of the service, and wakes the task that runs calls if any call is runnable.
+    /// Executes all pending actions of the service, and wakes the task that runs calls if any call
+    /// is runnable.
     pub(super) fn execute_service_actions(&self) {
         let next = || self.service.borrow_mut().poll();
         while let Some(action) = next() {
@@ -92,7 +98,9 @@ impl ReplicaDriver {
                 ServiceAction::RejectedWatch(source) => {
                     self.rejections.record(Method::Watch, &source, &OverloadCause::Watches.into());
                 }
-                ServiceAction::Log(log_reason, record) => self.context.call_log.write(log_reason, &record),
+                ServiceAction::Log(log_reason, record) => {
+                    self.context.call_log.write(log_reason, &record)
+                }
             }
         }
 

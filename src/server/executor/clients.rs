@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::context::ExecutorContext;
-use crate::rpc::client_port::{self, ServiceBackend, ClientAcceptor, IncomingConnections};
+use crate::rpc::client_port::{self, ClientAcceptor, IncomingConnections, ServiceBackend};
 use crate::runtime::{self, DetachedSocket, StreamListener, TaskPriority, every};
 use crate::server::error::{ServeError, cannot_listen};
 use crate::server::metrics::{PUBLISH_INTERVAL, RpcCounters};
@@ -21,22 +21,25 @@ pub(super) struct ExecutorClients {
 }
 
 impl ExecutorClients {
-    /// Creates the share of each executor that serves clients, by executor number. `inherited` has the connections that stayed open across a restart.
+    /// Creates the share of each executor that serves clients, by executor number. `inherited` has
+    /// the connections that stayed open across a restart.
     pub(super) fn for_all_executors(
         layout: ExecutorLayout,
         max_connections: usize,
         inherited: Vec<DetachedSocket>,
     ) -> BTreeMap<usize, ExecutorClients> {
         let mut acceptor = ClientAcceptor::new(max_connections, inherited);
-        let add =
-            |executor| (executor, ExecutorClients { incoming: acceptor.add_executor(), acceptor: None });
+        let add = |executor| {
+            (executor, ExecutorClients { incoming: acceptor.add_executor(), acceptor: None })
+        };
         let mut all: BTreeMap<_, _> = layout.serving().map(add).collect();
 
         all.values_mut().next().expect("an executor serves").acceptor = Some(acceptor);
         all
     }
 
-    /// Serves clients until the server is draining and all connections have ended. The connection tasks run at `priority`.
+    /// Serves clients until the server is draining and all connections have ended. The connection
+    /// tasks run at `priority`.
     pub(super) async fn serve(
         self,
         context: &ExecutorContext,
@@ -52,14 +55,19 @@ impl ExecutorClients {
         runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
 
         let port = context.port.clone();
-        let serving = client_port::serve(self.incoming, Rc::clone(backend), counters, port, context.limits);
+        let serving =
+            client_port::serve(self.incoming, Rc::clone(backend), counters, port, context.limits);
         runtime::spawn_with_priority(priority, serving).await;
         Ok(())
     }
 }
 
 /// Binds the client ports, starts the acceptor, and starts the task that reports readiness.
-fn listen(acceptor: ClientAcceptor, context: &ExecutorContext, priority: TaskPriority) -> Result<(), ServeError> {
+fn listen(
+    acceptor: ClientAcceptor,
+    context: &ExecutorContext,
+    priority: TaskPriority,
+) -> Result<(), ServeError> {
     let mut listeners = Vec::new();
     for (addr, services) in &context.listeners {
         let listener = StreamListener::bind(addr).map_err(|error| cannot_listen(addr, error))?;

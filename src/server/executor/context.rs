@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::replica::FlagNames;
-use crate::rpc::client_port::{PortConfig, ListenerServices};
+use crate::rpc::client_port::{ListenerServices, PortConfig};
 use crate::runtime::StreamAddress;
 use crate::server::auth::BcryptPool;
 use crate::server::call_log::CallLog;
@@ -22,7 +22,8 @@ pub(in crate::server) struct ExecutorContext {
     pub(in crate::server) port: PortConfig,
     pub(in crate::server) tls: TlsContexts,
     pub(in crate::server) limits: ClientLimits,
-    /// If true, a server that detects corruption restarts and copies the data from its peers. Otherwise it exits.
+    /// If true, a server that detects corruption restarts and copies the data from its peers.
+    /// Otherwise it exits.
     pub(in crate::server) may_heal: bool,
     pub(in crate::server) flag_names: FlagNames,
     /// The seed for hashing keys. It is secret, so that clients cannot craft hash collisions.

@@ -1,4 +1,5 @@
-//! The driver on the first executor. It passes inputs to the service and its replica, and executes their actions on the disk and the peer links.
+//! The driver on the first executor. It passes inputs to the service and its replica, and executes
+//! their actions on the disk and the peer links.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -15,25 +16,31 @@ use super::first_contact::FirstContact;
 use super::garbage::free_garbage;
 use super::mesh::ExecutorMesh;
 use crate::raft;
-use crate::replica::lifecycle::startup::{self, AfterRemoval, ShutdownReason, MemberDir};
-use crate::replica::{ReplicaAction, DiskQueue, FileRead, ReplicaInput, PeerMessage, Replica, ResolvedSeeds};
+use crate::replica::lifecycle::startup::{self, AfterRemoval, MemberDir, ShutdownReason};
+use crate::replica::{
+    DiskQueue, FileRead, PeerMessage, Replica, ReplicaAction, ReplicaInput, ResolvedSeeds,
+};
 use crate::rpc::client_port::OutputRouter;
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::WakeSignal;
-use crate::runtime::{self, TaskHandle, AsyncTimer};
+use crate::runtime::{self, AsyncTimer, TaskHandle};
 use crate::server::data_dir::quota::QuotaStateTracker;
-use crate::server::data_dir::{RecoveryAnnouncer, DetectedCorruption, StdFiles, describe_quarantine, restart};
+use crate::server::data_dir::{
+    DetectedCorruption, RecoveryAnnouncer, StdFiles, describe_quarantine, restart,
+};
 use crate::server::disk::{AsyncDisk, may_retry};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::memory::ResidentMemoryMonitor;
-use crate::server::metrics::{PeerTrafficCounters, CapacityRejections};
+use crate::server::metrics::{CapacityRejections, PeerTrafficCounters};
 use crate::server::plan::ServerPlan;
 use crate::server::shared::ServerPhase;
 use crate::server::{event_log, fail_stop, logging, names, progress};
-use crate::service::{self, CallId, AuthJob, ClientService};
+use crate::service::{self, AuthJob, CallId, ClientService};
 use crate::storage::{DiskOp, SEGMENT_BYTES};
-use crate::types::{ClusterId, Entry, ForeignDial, StoreFormat, NodeId, PredecessorLog, SuccessorCluster};
+use crate::types::{
+    ClusterId, Entry, ForeignDial, NodeId, PredecessorLog, StoreFormat, SuccessorCluster,
+};
 
 /// The pause before a write at startup is retried after the disk was full.
 const DISK_FULL_RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -68,7 +75,8 @@ pub(super) struct ReplicaDriver {
     memory_monitor: ResidentMemoryMonitor,
     quota: QuotaStateTracker,
     warned_full_at: Cell<Option<Instant>>,
-    /// The peer links. They are opened once, after the store is loaded and before the replica sends any message.
+    /// The peer links. They are opened once, after the store is loaded and before the replica sends
+    /// any message.
     transport: OnceCell<PeerTransport>,
     pub(super) peer_counters: PeerTrafficCounters,
     pub(super) rejections: CapacityRejections,
@@ -86,13 +94,15 @@ pub(super) struct ReplicaDriver {
 }
 
 impl ReplicaDriver {
-    /// Opens the data directory, and executes the disk ops that must be durable before any message is sent. The replica has not loaded its store yet.
+    /// Opens the data directory, and executes the disk ops that must be durable before any message
+    /// is sent. The replica has not loaded its store yet.
     pub(super) async fn open(
         plan: ServerPlan,
         context: &ExecutorContext,
         mesh: &Rc<ExecutorMesh>,
     ) -> Result<Rc<ReplicaDriver>, ServeError> {
-        let disk = AsyncDisk::open(&plan.files.path(plan.member_dir.relative_path())).map_err(cannot_open)?;
+        let disk = AsyncDisk::open(&plan.files.path(plan.member_dir.relative_path()))
+            .map_err(cannot_open)?;
         let advertised_addr = plan.config.gossip.identity.peer_addr.clone();
         let is_healing = plan.config.start.is_healing;
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
@@ -138,7 +148,8 @@ impl ReplicaDriver {
             }
         }
 
-        // Restart the clock. The replica measures how long it has searched for a cluster, and a wait for disk space must not count towards that.
+        // Restart the clock. The replica measures how long it has searched for a cluster, and a
+        // wait for disk space must not count towards that.
         driver.started = Instant::now();
         Ok(Rc::new(driver))
     }
@@ -176,7 +187,8 @@ impl ReplicaDriver {
         loop {
             self.mesh.wait_for_capacity().await;
             if self.advance() {
-                // The replica has more work. Yield, so that other tasks also run during a long log replay.
+                // The replica has more work. Yield, so that other tasks also run during a long log
+                // replay.
                 yield_now().await;
             } else {
                 self.wait(&mut deadline_timer).await;
@@ -186,26 +198,33 @@ impl ReplicaDriver {
         }
     }
 
-    /// Lets the workers' calls be served between two steps of a large command. Each such call passes through three tasks on this executor. Without this pause, each of the three would wait for another step.
+    /// Lets the workers' calls be served between two steps of a large command. Each such call
+    /// passes through three tasks on this executor. Without this pause, each of the three would
+    /// wait for another step.
     async fn yield_to_workers(&self) {
         if self.replica().store().is_paused() && !self.mesh.layout().workers().is_empty() {
-            // The first yield picks up the workers' messages. The second lasts until the woken tasks have run, or for one time slice.
+            // The first yield picks up the workers' messages. The second lasts until the woken
+            // tasks have run, or for one time slice.
             runtime::yield_to_io().await;
             runtime::yield_to_io().await;
         }
     }
 
-    /// Periodically checks the data files, and ends the process if one is gone. Writes to a deleted file succeed, so the server would otherwise acknowledge data that no restart finds. Also passes the disk usage to the replica, and logs the progress of a catch-up.
+    /// Periodically checks the data files, and ends the process if one is gone. Writes to a deleted
+    /// file succeed, so the server would otherwise acknowledge data that no restart finds. Also
+    /// passes the disk usage to the replica, and logs the progress of a catch-up.
     pub(super) async fn monitor_files(self: Rc<Self>) {
         loop {
             AsyncTimer::lazy(FILE_CHECK_INTERVAL).await;
-            let used = self.disk.inspect().await.unwrap_or_else(|error| fail_stop::disk_failed(&error));
+            let used =
+                self.disk.inspect().await.unwrap_or_else(|error| fail_stop::disk_failed(&error));
             self.service.borrow_mut().replica_input(ReplicaInput::DiskUse(used), self.now_ms());
             progress::log_stage(self.replica().catch_up());
         }
     }
 
-    /// Waits for an input or the replica's next deadline. `deadline_timer` caches the timer for that deadline, because the deadline usually stays the same across many inputs.
+    /// Waits for an input or the replica's next deadline. `deadline_timer` caches the timer for
+    /// that deadline, because the deadline usually stays the same across many inputs.
     async fn wait(&self, deadline_timer: &mut Option<(u64, AsyncTimer)>) {
         let deadline_ms = self.service.borrow().next_deadline_ms();
         let wait_ms = deadline_ms.saturating_sub(self.now_ms());
@@ -215,12 +234,13 @@ impl ReplicaDriver {
         }
 
         deadline_timer.take_if(|(at_ms, _)| *at_ms != deadline_ms);
-        let (_, timer) =
-            deadline_timer.get_or_insert_with(|| (deadline_ms, AsyncTimer::new(Duration::from_millis(wait_ms))));
+        let (_, timer) = deadline_timer
+            .get_or_insert_with(|| (deadline_ms, AsyncTimer::new(Duration::from_millis(wait_ms))));
         or(self.has_input.wait(), timer).await;
     }
 
-    /// Stops the replica, and waits until it has no pending requests and is not the leader. Before that, waits for cancelled lock calls to leave their queues.
+    /// Stops the replica, and waits until it has no pending requests and is not the leader. Before
+    /// that, waits for cancelled lock calls to leave their queues.
     pub(super) async fn stop(&self) {
         while self.service.borrow().is_withdrawing(self.now_ms()) {
             AsyncTimer::new(DRAIN_INTERVAL).await;
@@ -231,7 +251,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Passes an input to the replica, and wakes the task that advances it in the current event-loop iteration.
+    /// Passes an input to the replica, and wakes the task that advances it in the current
+    /// event-loop iteration.
     pub(super) fn send_input(&self, input: ReplicaInput) {
         self.service.borrow_mut().replica_input(input, self.now_ms());
         self.has_input.raise();
@@ -292,7 +313,9 @@ impl ReplicaDriver {
             }
             ReplicaAction::Shutdown(shutdown_reason) => self.shut_down(shutdown_reason),
             ReplicaAction::DuplicateIdentity { at } => fail_stop::duplicate_identity(&at),
-            ReplicaAction::Fail(error) if error.is_corruption() => self.heal(&DetectedCorruption::from_file_error(&error)),
+            ReplicaAction::Fail(error) if error.is_corruption() => {
+                self.heal(&DetectedCorruption::from_file_error(&error))
+            }
             ReplicaAction::Fail(error) => fail_stop::disk_failed(&error),
             ReplicaAction::StoreDiverged(index) => {
                 let finding = format!("the store differs from a majority's at entry {index}");
@@ -302,8 +325,10 @@ impl ReplicaDriver {
                 let finding = format!("the log ends at entry {last}, but it had entry {commit}");
                 self.heal(&DetectedCorruption::new(true, finding))
             }
-            ReplicaAction::WriteEtcdGuard => startup::write_etcd_guard(&mut self.files.clone(), self.member_dir)
-                .unwrap_or_else(|error| fail_stop::disk_failed(&error)),
+            ReplicaAction::WriteEtcdGuard => {
+                startup::write_etcd_guard(&mut self.files.clone(), self.member_dir)
+                    .unwrap_or_else(|error| fail_stop::disk_failed(&error))
+            }
             ReplicaAction::Healed => self.delete_corrupt_files(),
             ReplicaAction::Rejoined(quarantines) => self.delete_outdated_files(quarantines),
             ReplicaAction::UnknownFormat(format) => fail_stop::unknown_format(format),
@@ -313,7 +338,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Sends a message to a peer. The message is dropped if the link is down or its queue is full; Raft retries.
+    /// Sends a message to a peer. The message is dropped if the link is down or its queue is full;
+    /// Raft retries.
     fn send_to(&self, to: NodeId, message: &PeerMessage) {
         let write = |out: &mut BytesMut| {
             let start = out.len();
@@ -334,11 +360,13 @@ impl ReplicaDriver {
             && self.context.metrics.has_etcd_series()
         {
             let interval_ms = self.replica().timing().heartbeat_ms();
-            self.peer_counters.count(to, |counts| counts.record_heartbeat(*term, interval_ms, self.now_ms()));
+            self.peer_counters
+                .count(to, |counts| counts.record_heartbeat(*term, interval_ms, self.now_ms()));
         }
     }
 
-    /// Handles detected corruption: restarts the process at once to heal. Exits instead if healing is turned off or the server is already stopping.
+    /// Handles detected corruption: restarts the process at once to heal. Exits instead if healing
+    /// is turned off or the server is already stopping.
     fn heal(&self, corruption: &DetectedCorruption) -> ! {
         let is_stopping = self.context.shared.has_reached(ServerPhase::Draining);
         if self.context.may_heal && !is_stopping {
@@ -348,7 +376,8 @@ impl ReplicaDriver {
         corruption.stop()
     }
 
-    /// Executes a shutdown that the replica has requested. A removed server drains first. In all other cases the process ends at once: a fenced server exits, and any other restarts.
+    /// Executes a shutdown that the replica has requested. A removed server drains first. In all
+    /// other cases the process ends at once: a fenced server exits, and any other restarts.
     fn shut_down(&self, shutdown_reason: ShutdownReason) {
         let shared = &self.context.shared;
         if let ShutdownReason::Removed(after) = &shutdown_reason {
@@ -362,8 +391,13 @@ impl ReplicaDriver {
         }
 
         let node = self.replica().storage().identity().node;
-        let recorded =
-            startup::record_shutdown(&mut self.files.clone(), self.member_dir, node, &shutdown_reason, SEGMENT_BYTES);
+        let recorded = startup::record_shutdown(
+            &mut self.files.clone(),
+            self.member_dir,
+            node,
+            &shutdown_reason,
+            SEGMENT_BYTES,
+        );
         match (&shutdown_reason, recorded) {
             (ShutdownReason::Fenced(text), _) => fail_stop::fenced(text),
             (_, Err(error)) => fail_stop::disk_failed(&error),
@@ -396,7 +430,8 @@ impl ReplicaDriver {
         .detach();
     }
 
-    /// Deletes the quarantined files of the earlier membership in the background, after the server has rejoined.
+    /// Deletes the quarantined files of the earlier membership in the background, after the server
+    /// has rejoined.
     fn delete_outdated_files(self: &Rc<Self>, quarantines: Vec<String>) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -414,7 +449,8 @@ impl ReplicaDriver {
         .detach();
     }
 
-    /// Executes a disk op in a task, and reports its completion or a full disk to the replica. Any other error ends the process.
+    /// Executes a disk op in a task, and reports its completion or a full disk to the replica. Any
+    /// other error ends the process.
     fn write(self: &Rc<Self>, queue: DiskQueue, op: DiskOp) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -436,7 +472,8 @@ impl ReplicaDriver {
         .detach();
     }
 
-    /// Logs that the disk is full, at most once per [`DISK_FULL_LOG_INTERVAL`], because the failing op is retried frequently.
+    /// Logs that the disk is full, at most once per [`DISK_FULL_LOG_INTERVAL`], because the failing
+    /// op is retried frequently.
     fn warn_full(&self, error: &io::Error) {
         let is_recent = |at: Instant| at.elapsed() < DISK_FULL_LOG_INTERVAL;
         if !self.warned_full_at.get().is_some_and(is_recent) {
@@ -467,7 +504,8 @@ impl ReplicaDriver {
                 }
                 false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,
             };
-            // A missing file is expected and not logged: a snapshot may be removed while it is being sent to a follower.
+            // A missing file is expected and not logged: a snapshot may be removed while it is
+            // being sent to a follower.
             if let Err(error) = &result
                 && error.kind() != ErrorKind::NotFound
             {
@@ -478,7 +516,8 @@ impl ReplicaDriver {
         .detach();
     }
 
-    /// Returns the requested chunk of a file, and starts reading the following chunks while the replica processes this one.
+    /// Returns the requested chunk of a file, and starts reading the following chunks while the
+    /// replica processes this one.
     async fn read_in_sequence(self: &Rc<Self>, read: &FileRead) -> io::Result<Bytes> {
         let FileRead { file, offset, max_bytes, .. } = *read;
         let mut reads = self.read_ahead.take();
@@ -495,7 +534,8 @@ impl ReplicaDriver {
         Ok(chunk)
     }
 
-    /// Resolves the seeds on a separate thread, because a lookup may block for seconds. Does nothing while another lookup is in progress; the replica repeats its request.
+    /// Resolves the seeds on a separate thread, because a lookup may block for seconds. Does
+    /// nothing while another lookup is in progress; the replica repeats its request.
     fn resolve_seeds(self: &Rc<Self>, members: Vec<String>) {
         if self.is_resolving.replace(true) {
             return;
@@ -508,8 +548,12 @@ impl ReplicaDriver {
         let reported = self.unresolved.take();
 
         runtime::spawn(async move {
-            // If no thread can be started, report all seeds as unresolved. An empty result would look as if no seeds were configured.
-            let all_unresolved = (ResolvedSeeds { unresolved: seeds.clone(), ..ResolvedSeeds::default() }, BTreeSet::new());
+            // If no thread can be started, report all seeds as unresolved. An empty result would
+            // look as if no seeds were configured.
+            let all_unresolved = (
+                ResolvedSeeds { unresolved: seeds.clone(), ..ResolvedSeeds::default() },
+                BTreeSet::new(),
+            );
             let resolved =
                 lookup::on_a_thread(move || names::resolve_seeds(&seeds, &reported)).await;
             let (seeds, unresolved) = resolved.unwrap_or(all_unresolved);
@@ -520,7 +564,8 @@ impl ReplicaDriver {
         .detach();
     }
 
-    /// Resolves addresses for the replica on a separate thread. If no thread can be started, the replica gets an empty result and repeats its request.
+    /// Resolves addresses for the replica on a separate thread. If no thread can be started, the
+    /// replica gets an empty result and repeats its request.
     async fn look_up(self: Rc<Self>, addrs: Vec<String>) {
         let found = lookup::on_a_thread(move || names::look_up(addrs)).await;
         self.send_input(ReplicaInput::Addresses(found.unwrap_or_default()));

@@ -1,28 +1,38 @@
-//! Logs once after a start whether the other members accept this server, using etcd's exact messages.
+//! Logs once after a start whether the other members accept this server, using etcd's exact
+//! messages.
 //!
-//! Bitnami's start script for etcd runs a server until it logs one of the texts below, without a time limit, and then keeps or deletes the data directory. A peer link alone does not prove membership, because a removed member has links until the leader has notified it.
+//! Bitnami's start script for etcd runs a server until it logs one of the texts below, without a
+//! time limit, and then keeps or deletes the data directory. A peer link alone does not prove
+//! membership, because a removed member has links until the leader has notified it.
 //!
-//! The script keeps the data after the first of these texts. After any other, it deletes the data and adds the member again:
+//! The script keeps the data after the first of these texts. After any other, it deletes the data
+//! and adds the member again:
 //!
 //! - `established TCP streaming connection with remote peer`: the member has a link and serves, or
 //!   has had a link for 5 s.
 //! - `the member has been permanently removed from the cluster`: the member has learned of its
 //!   removal, at this start or at an earlier one.
-//! - `"error":"cluster ID mismatch"`: the member has had no link, and for 5 s a restored cluster has
-//!   responded at the addresses of so many voters that the remaining ones are no majority.
-//! - `"level":"fatal"`: the server fails. It omits this text if it is fenced, if its forced recovery
-//!   is rejected, or if the directory has etcd's database, which may still have to be imported.
+//! - `"error":"cluster ID mismatch"`: the member has had no link, and for 5 s a restored cluster
+//!   has responded at the addresses of so many voters that the remaining ones are no majority.
+//! - `"level":"fatal"`: the server fails. It omits this text if it is fenced, if its forced
+//!   recovery is rejected, or if the directory has etcd's database, which may still have to be
+//!   imported.
 //!
-//! Reporting a mismatch makes the script delete the data, so only this server's own dials to its members count as evidence. An unknown server that dials in, or a seed in another cluster, proves nothing about this server's cluster. The other cluster must also be a restored one: a cluster that began empty may be an accident, and this server may have the last copy of the data.
+//! Reporting a mismatch makes the script delete the data, so only this server's own dials to its
+//! members count as evidence. An unknown server that dials in, or a seed in another cluster, proves
+//! nothing about this server's cluster. The other cluster must also be a restored one: a cluster
+//! that began empty may be an accident, and this server may have the last copy of the data.
 
 use std::collections::BTreeMap;
 
 use crate::types::{ClusterId, NodeId};
 
-/// How long after the first peer link a server that does not serve yet is reported as a member. Within this time, a leader either admits the server or notifies it of its removal.
+/// How long after the first peer link a server that does not serve yet is reported as a member.
+/// Within this time, a leader either admits the server or notifies it of its removal.
 const REMOVAL_NOTICE_TIMEOUT_MS: u64 = 5_000;
 
-/// Tracks the first contact with a peer after the start, to report once whether this server is accepted as a member.
+/// Tracks the first contact with a peer after the start, to report once whether this server is
+/// accepted as a member.
 #[derive(Default)]
 pub(super) struct FirstContact {
     /// The first peer that this server had a link with, and the time of that link in milliseconds.
@@ -30,7 +40,8 @@ pub(super) struct FirstContact {
     is_reported: bool,
 }
 
-/// The result of the first contact: a link with a member of this server's cluster, or another cluster in place of its members.
+/// The result of the first contact: a link with a member of this server's cluster, or another
+/// cluster in place of its members.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ContactOutcome {
     Member(NodeId),
@@ -42,9 +53,12 @@ impl FirstContact {
         self.first_link.get_or_insert((peer, now_ms));
     }
 
-    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority` returns whether the voters that satisfy a predicate are a majority. `taken` maps each member at whose address a restored cluster keeps responding to that cluster.
+    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority`
+    /// returns whether the voters that satisfy a predicate are a majority. `taken` maps each member
+    /// at whose address a restored cluster keeps responding to that cluster.
     ///
-    /// A server is in the wrong cluster if it has had no link with any member, and the voters whose addresses another cluster has not taken over are no majority.
+    /// A server is in the wrong cluster if it has had no link with any member, and the voters whose
+    /// addresses another cluster has not taken over are no majority.
     pub(super) fn poll(
         &mut self,
         is_serving: bool,
@@ -125,6 +139,9 @@ mod tests {
             assert_eq!(poll(&mut contact, false, taken, 100 * REMOVAL_NOTICE_TIMEOUT_MS), None);
         }
         assert_eq!(poll(&mut contact, true, &[2, 3], 0), None);
-        assert_eq!(poll(&mut contact, false, &[2, 3], 0), Some(ContactOutcome::ForeignCluster(OTHER)));
+        assert_eq!(
+            poll(&mut contact, false, &[2, 3], 0),
+            Some(ContactOutcome::ForeignCluster(OTHER))
+        );
     }
 }

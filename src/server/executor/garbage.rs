@@ -1,4 +1,5 @@
-//! Frees data that a store has discarded, in short time slices, so that the executor's other tasks keep running.
+//! Frees data that a store has discarded, in short time slices, so that the executor's other tasks
+//! keep running.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,8 @@ use crate::store::StoreGarbage;
 
 /// The longest time for which garbage is freed without a pause.
 const FREE_SLICE: Duration = Duration::from_micros(500);
-/// The pause between two time slices, in which other tasks run. It is short because an incoming snapshot may be filling the memory in the meantime.
+/// The pause between two time slices, in which other tasks run. It is short because an incoming
+/// snapshot may be filling the memory in the meantime.
 const FREE_PAUSE: Duration = Duration::from_micros(100);
 
 /// Frees a store's garbage in short time slices, because it may have millions of items.

@@ -1,6 +1,8 @@
 //! Carries messages between executors, in batches.
 //!
-//! An executor collects its messages to each other executor, and sends them as one batch at the end of its event-loop iteration, because waking another core is the largest cost. The channels are bounded: if an executor falls behind, the senders wait, and eventually the replica pauses.
+//! An executor collects its messages to each other executor, and sends them as one batch at the end
+//! of its event-loop iteration, because waking another core is the largest cost. The channels are
+//! bounded: if an executor falls behind, the senders wait, and eventually the replica pauses.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,7 +20,8 @@ const MAX_BATCHES: usize = 1 << 10;
 const MAX_UNSENT_MESSAGES: usize = 64 << 10;
 /// The maximum capacity that is preallocated for a new batch, in messages.
 const RESERVED_MESSAGES: usize = 256;
-/// The interval at which a paused replica checks whether the unsent messages are below the limit again.
+/// The interval at which a paused replica checks whether the unsent messages are below the limit
+/// again.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// One executor's ends of the channels: a sender to each executor, and its own receiver.
@@ -78,7 +81,9 @@ impl ExecutorMesh {
         }
     }
 
-    /// Starts the tasks that exchange batches with the other executors. `receive` is called with each incoming batch. `flush` is called before the batches are sent, and may add messages to them.
+    /// Starts the tasks that exchange batches with the other executors. `receive` is called with
+    /// each incoming batch. `flush` is called before the batches are sent, and may add messages to
+    /// them.
     pub(super) fn connect(
         self: &Rc<ExecutorMesh>,
         (senders, mut receiver): MeshChannels,
@@ -95,10 +100,12 @@ impl ExecutorMesh {
                 for (batch, sender) in mesh.batches.iter().zip(&senders) {
                     let len = batch.borrow().len();
                     if len > 0 {
-                        // Size the next batch like this one. Under load, batches have similar sizes, and growing a vector copies its messages.
+                        // Size the next batch like this one. Under load, batches have similar
+                        // sizes, and growing a vector copies its messages.
                         let batch = batch.replace(Vec::with_capacity(len.min(RESERVED_MESSAGES)));
 
-                        // Sending fails only if the other executor has stopped, and then the whole server is stopping.
+                        // Sending fails only if the other executor has stopped, and then the whole
+                        // server is stopping.
                         let _ = sender.send(batch).await;
                     }
                 }

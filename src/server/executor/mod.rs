@@ -1,11 +1,12 @@
-//! Starts and runs the executors, each a single-threaded event loop. The first executor runs the replica. The others, the workers, serve client connections.
+//! Starts and runs the executors, each a single-threaded event loop. The first executor runs the
+//! replica. The others, the workers, serve client connections.
 
 mod addresses;
 mod calls;
 mod clients;
 mod context;
-mod first_contact;
 mod driver;
+mod first_contact;
 mod garbage;
 mod mesh;
 mod shards;
@@ -24,15 +25,16 @@ use super::readiness::TimeoutExtension;
 use super::settings::ServerSettings;
 use super::shared::{POLL_INTERVAL, ServerPhase};
 use crate::replica::ReplicaInput;
-use crate::runtime::{self, DetachedSocket, IoBackend, TaskPriority, AsyncTimer, every, wait};
+use crate::runtime::{self, AsyncTimer, DetachedSocket, IoBackend, TaskPriority, every, wait};
 use crate::service::{ExecutorLayout, ExecutorMessage, SERVICE_EXECUTOR, WorkerShard};
 use clients::ExecutorClients;
 pub(super) use context::ExecutorContext;
 use driver::ReplicaDriver;
-use mesh::{MeshChannels, ExecutorMesh};
+use mesh::{ExecutorMesh, MeshChannels};
 use shards::ShardDriver;
 
-/// Runs each executor on its own thread, until all have ended. Returns early with an error if one cannot start, because the others would keep running without it.
+/// Runs each executor on its own thread, until all have ended. Returns early with an error if one
+/// cannot start, because the others would keep running without it.
 pub(super) fn run_all(
     settings: &ServerSettings,
     io: IoBackend,
@@ -43,8 +45,11 @@ pub(super) fn run_all(
     let executors = settings.executor_count();
     let is_pinned = settings.shards == Some(0);
     let mut plan = Some(plan);
-    let mut clients =
-        ExecutorClients::for_all_executors(ExecutorLayout { executors }, context.limits.max_connections, inherited);
+    let mut clients = ExecutorClients::for_all_executors(
+        ExecutorLayout { executors },
+        context.limits.max_connections,
+        inherited,
+    );
 
     let (ended, results) = mpsc::channel();
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
@@ -63,8 +68,9 @@ pub(super) fn run_all(
                 return run_worker(mesh, channels, &context, clients).await;
             };
 
-            let run =
-                async { run_replica(recover(mesh, channels, &context, plan).await?, clients).await };
+            let run = async {
+                run_replica(recover(mesh, channels, &context, plan).await?, clients).await
+            };
             let result = run.await;
             context.shared.enter(ServerPhase::Stopped);
             result
@@ -109,7 +115,12 @@ async fn recover(
         trust();
         runtime::spawn(every(addresses::INTERVAL, trust)).detach();
     }
-    runtime::spawn(addresses::restart_on_address_change(Rc::clone(&driver), peer_settings, advertised)).detach();
+    runtime::spawn(addresses::restart_on_address_change(
+        Rc::clone(&driver),
+        peer_settings,
+        advertised,
+    ))
+    .detach();
     runtime::spawn(addresses::warn_if_leaderless(Rc::clone(&driver))).detach();
     Ok(driver)
 }
@@ -141,13 +152,17 @@ async fn run_worker(
     context.shared.enter(ServerPhase::Draining);
     mesh.send(SERVICE_EXECUTOR, ExecutorMessage::Drained);
 
-    // Keep running until the replica has stopped, because connections on other workers still read from this shard.
+    // Keep running until the replica has stopped, because connections on other workers still read
+    // from this shard.
     context.shared.wait_for_phase(ServerPhase::Stopped).await;
     result
 }
 
 /// Runs the replica and serves clients until the server closes.
-async fn run_replica(driver: Rc<ReplicaDriver>, clients: Option<ExecutorClients>) -> Result<(), ServeError> {
+async fn run_replica(
+    driver: Rc<ReplicaDriver>,
+    clients: Option<ExecutorClients>,
+) -> Result<(), ServeError> {
     let context = &driver.context;
     let monitor = AuthMonitor::new(context.peers_are_open.then_some(context.flag_names.peer_ca));
     monitor.observe(&mut driver.service.borrow_mut(), driver.now_ms());
@@ -159,7 +174,8 @@ async fn run_replica(driver: Rc<ReplicaDriver>, clients: Option<ExecutorClients>
     runtime::spawn_with_priority(TaskPriority::Clients, Rc::clone(&driver).run_calls()).detach();
     runtime::spawn(drain_on_stop(Rc::clone(&driver))).detach();
 
-    // Periodic work: liveness, the service's wall clock, metrics, the report of the first contact, and requests of `mokv recover`.
+    // Periodic work: liveness, the service's wall clock, metrics, the report of the first contact,
+    // and requests of `mokv recover`.
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.context.shared.note_running();
@@ -183,7 +199,10 @@ async fn run_replica(driver: Rc<ReplicaDriver>, clients: Option<ExecutorClients>
         });
         publish_certificates(&publisher);
         let traffic = publisher.context.metrics.traffic(publisher.now_ms());
-        publisher.service.borrow_mut().replica_input(ReplicaInput::Traffic(traffic), publisher.now_ms());
+        publisher
+            .service
+            .borrow_mut()
+            .replica_input(ReplicaInput::Traffic(traffic), publisher.now_ms());
     };
     runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();
 
@@ -214,16 +233,21 @@ async fn run_replica(driver: Rc<ReplicaDriver>, clients: Option<ExecutorClients>
     Ok(())
 }
 
-/// Passes the expiry times and warnings of the TLS certificates to the metrics, and the warnings to the replica for its status.
+/// Passes the expiry times and warnings of the TLS certificates to the metrics, and the warnings to
+/// the replica for its status.
 fn publish_certificates(driver: &ReplicaDriver) {
     let ExecutorContext { tls, metrics, .. } = &driver.context;
     if let Some(warnings) = tls.warnings() {
         metrics.observe_certificates(&tls.lifetimes(), warnings);
-        driver.service.borrow_mut().replica_input(ReplicaInput::Certificates(warnings), driver.now_ms());
+        driver
+            .service
+            .borrow_mut()
+            .replica_input(ReplicaInput::Certificates(warnings), driver.now_ms());
     }
 }
 
-/// Waits until a signal or a removal makes the server drain, and then starts the service's drain, which transfers the leadership.
+/// Waits until a signal or a removal makes the server drain, and then starts the service's drain,
+/// which transfers the leadership.
 async fn drain_on_stop(driver: Rc<ReplicaDriver>) {
     driver.context.shared.wait_for_phase(ServerPhase::Draining).await;
     driver.service.borrow_mut().drain(driver.now_ms());

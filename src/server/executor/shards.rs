@@ -1,12 +1,13 @@
-//! The driver of a worker, which is any executor but the first. A worker serves client connections, and owns one [`WorkerShard`] of the keys.
+//! The driver of a worker, which is any executor but the first. A worker serves client connections,
+//! and owns one [`WorkerShard`] of the keys.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::garbage::free_garbage;
-use super::mesh::{MeshChannels, ExecutorMesh};
-use crate::rpc::client_port::{ServiceBackend, OutputRouter};
-use crate::service::{CallId, CallInput, ClientLimits, ExecutorMessage, WorkerShard, ShardAction};
+use super::mesh::{ExecutorMesh, MeshChannels};
+use crate::rpc::client_port::{OutputRouter, ServiceBackend};
+use crate::service::{CallId, CallInput, ClientLimits, ExecutorMessage, ShardAction, WorkerShard};
 
 /// Connects one executor's shard and connections to the other executors.
 pub(super) struct ShardDriver {
@@ -16,7 +17,11 @@ pub(super) struct ShardDriver {
 }
 
 impl ShardDriver {
-    pub(super) fn new(mesh: &Rc<ExecutorMesh>, limits: ClientLimits, hash_seed: u64) -> Rc<ShardDriver> {
+    pub(super) fn new(
+        mesh: &Rc<ExecutorMesh>,
+        limits: ClientLimits,
+        hash_seed: u64,
+    ) -> Rc<ShardDriver> {
         let shard = WorkerShard::new(mesh.local, mesh.layout(), limits, hash_seed);
         Rc::new(ShardDriver {
             mesh: Rc::clone(mesh),

@@ -1,4 +1,5 @@
-//! Finds the memory and the cores that this process may use, and reads the system's randomness and clock.
+//! Finds the memory and the cores that this process may use, and reads the system's randomness and
+//! clock.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ use rustix::system::sysinfo;
 use super::seccomp;
 use crate::runtime;
 
-/// Returns the smallest of the machine's memory, the process's resource limits and its cgroup limits, in bytes, with the name of that limit.
+/// Returns the smallest of the machine's memory, the process's resource limits and its cgroup
+/// limits, in bytes, with the name of that limit.
 fn available_memory() -> (u64, String) {
     let system = sysinfo();
     let machine = (system.totalram * u64::from(system.mem_unit), "the machine's memory".to_owned());
@@ -26,12 +28,14 @@ fn available_memory() -> (u64, String) {
     rlimits.into_iter().chain([cgroup]).flatten().fold(machine, Ord::min)
 }
 
-/// Returns the effective memory limit for a value of `max-memory-bytes`. The value 0 means 3/4 of the available memory.
+/// Returns the effective memory limit for a value of `max-memory-bytes`. The value 0 means 3/4 of
+/// the available memory.
 pub fn memory_limit_bytes(setting: usize) -> usize {
     memory_limit(setting).0
 }
 
-/// Logs the effective memory limit for a value of `max-memory-bytes`, and where that limit comes from.
+/// Logs the effective memory limit for a value of `max-memory-bytes`, and where that limit comes
+/// from.
 pub fn log_memory_limit(setting: usize) {
     let (max_memory_bytes, source) = memory_limit(setting);
     tracing::info!(max_memory_bytes, source, "the memory limit is {} MiB", max_memory_bytes >> 20);
@@ -60,7 +64,8 @@ pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
     runtime::pin(cores[executor])
 }
 
-/// Returns the smallest memory limit among the process's cgroups and their ancestors, and the file that sets it.
+/// Returns the smallest memory limit among the process's cgroups and their ancestors, and the file
+/// that sets it.
 fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<(u64, PathBuf)> {
     let mounts = read("/proc/self/mountinfo".as_ref());
     let mut limits = Vec::new();
@@ -82,11 +87,13 @@ fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<(u64, PathBuf)> {
                 limits.extend(read(&file).trim().parse::<u64>().map(|bytes| (bytes, file)));
             }
 
-            // In cgroup v1, `memory.stat` also has the limit inherited from ancestors that a container cannot see.
+            // In cgroup v1, `memory.stat` also has the limit inherited from ancestors that a
+            // container cannot see.
             let file = dir.join("memory.stat");
             let stat = read(&file);
-            let inherited =
-                stat.lines().find_map(|stat_line| stat_line.strip_prefix("hierarchical_memory_limit "));
+            let inherited = stat
+                .lines()
+                .find_map(|stat_line| stat_line.strip_prefix("hierarchical_memory_limit "));
             limits.extend(inherited.and_then(|bytes| Some((bytes.parse().ok()?, file))));
         }
     }
@@ -102,7 +109,8 @@ fn mounts_of<'a>(mounts: &'a str, filesystem: &str) -> impl Iterator<Item = (&'a
     })
 }
 
-/// Returns the directories of the cgroup `group` and its ancestors, given that the cgroup `root` is mounted at `mount`.
+/// Returns the directories of the cgroup `group` and its ancestors, given that the cgroup `root` is
+/// mounted at `mount`.
 fn directories(group: &str, root: &str, mount: &str) -> Vec<PathBuf> {
     let below = Path::new(group).strip_prefix(root).into_iter().flat_map(Path::ancestors);
     below.map(|group| Path::new(mount).join(group)).collect()

@@ -1,4 +1,5 @@
-//! Measures the resident memory of this process for the replica's memory limit, and makes jemalloc return free pages to the kernel.
+//! Measures the resident memory of this process for the replica's memory limit, and makes jemalloc
+//! return free pages to the kernel.
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -13,9 +14,11 @@ use tikv_jemalloc_sys::mallctl;
 use crate::replica::{BASE_BYTES, ReplicaInput};
 use crate::service::ClientService;
 
-/// The range of the interval between two measurements of the resident memory. The interval is shortest near the memory limit.
+/// The range of the interval between two measurements of the resident memory. The interval is
+/// shortest near the memory limit.
 const MEASURE_INTERVAL_MS: RangeInclusive<u64> = 10..=250;
-/// An upper bound on how fast the process's memory can grow. It determines how soon the next measurement is needed.
+/// An upper bound on how fast the process's memory can grow. It determines how soon the next
+/// measurement is needed.
 const GROWTH_BYTES_PER_MS: usize = 2 << 20;
 
 /// Periodically measures the resident memory, from `/proc/self/statm`.
@@ -26,7 +29,8 @@ pub(crate) struct ResidentMemoryMonitor {
 
 impl ResidentMemoryMonitor {
     pub(crate) fn open() -> ResidentMemoryMonitor {
-        // The start has read whole log segments. Without a purge, their freed buffers would stay resident while the store loads.
+        // The start has read whole log segments. Without a purge, their freed buffers would stay
+        // resident while the store loads.
         purge();
         let statm = File::open("/proc/self/statm").inspect_err(|error| {
             tracing::warn!(%error, "cannot open /proc/self/statm; the memory limit counts only data");
@@ -34,14 +38,17 @@ impl ResidentMemoryMonitor {
         ResidentMemoryMonitor { statm: statm.ok(), measure_at_ms: Cell::new(0) }
     }
 
-    /// Reports the resident memory to the replica, if a measurement is due. Before measuring, returns pages that have been free for a while to the kernel. Near the memory limit, returns all free pages and measures again.
+    /// Reports the resident memory to the replica, if a measurement is due. Before measuring,
+    /// returns pages that have been free for a while to the kernel. Near the memory limit, returns
+    /// all free pages and measures again.
     pub(crate) fn report(&self, service: &mut ClientService, now_ms: u64) {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
         decay();
 
-        // The base memory of an empty server counts against the limit only up to an eighth of it, so that a small limit still leaves space for keys.
+        // The base memory of an empty server counts against the limit only up to an eighth of it,
+        // so that a small limit still leaves space for keys.
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
@@ -73,7 +80,9 @@ pub(crate) fn purge() {
     command(c"arena.4096.purge");
 }
 
-/// Returns the pages that have been free for about a second to the kernel. jemalloc does that by itself only for an arena that is in use, and the store's arena may be idle once large values have been deleted.
+/// Returns the pages that have been free for about a second to the kernel. jemalloc does that by
+/// itself only for an arena that is in use, and the store's arena may be idle once large values
+/// have been deleted.
 fn decay() {
     command(c"arena.4096.decay");
 }

@@ -1,19 +1,25 @@
-//! Limits the number of client connections, so that they cannot use up the file descriptors that the server itself needs.
+//! Limits the number of client connections, so that they cannot use up the file descriptors that
+//! the server itself needs.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::service::ClientLimits;
 
-/// The descriptors reserved for the server: 32 files of the data directory, six connections with each of eight peers, and the listeners, DNS lookups and metrics scrapes.
+/// The descriptors reserved for the server: 32 files of the data directory, six connections with
+/// each of eight peers, and the listeners, DNS lookups and metrics scrapes.
 const SERVER_FILES: usize = 102;
-/// The descriptors reserved for each executor: its io_uring rings, and two connections beyond the connection limit.
+/// The descriptors reserved for each executor: its io_uring rings, and two connections beyond the
+/// connection limit.
 const EXECUTOR_FILES: usize = 8;
-/// The maximum number of executors by default. Descriptors are reserved for at least this many, so that adding cores does not lower the connection limit.
+/// The maximum number of executors by default. Descriptors are reserved for at least this many, so
+/// that adding cores does not lower the connection limit.
 const MAX_DEFAULT_EXECUTORS: usize = 8;
-/// A larger reserve of descriptors, which also covers 32 members and connection floods on the peer and metrics ports. It is capped at an eighth of the open-file limit.
+/// A larger reserve of descriptors, which also covers 32 members and connection floods on the peer
+/// and metrics ports. It is capped at an eighth of the open-file limit.
 const LARGE_RESERVE_FILES: usize = 512;
 
-/// Raises the open-file limit as far as the process may, and returns the maximum number of client connections within it. The result is at most `wanted`, the number that the memory limit allows.
+/// Raises the open-file limit as far as the process may, and returns the maximum number of client
+/// connections within it. The result is at most `wanted`, the number that the memory limit allows.
 pub(crate) fn max_connections(wanted: usize, executors: usize) -> usize {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If the limit cannot be raised, the current limit applies.

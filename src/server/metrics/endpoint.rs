@@ -1,4 +1,5 @@
-//! Serves the metrics and the health probes over HTTP, on a dedicated thread, so that scrapes take no time from the executors.
+//! Serves the metrics and the health probes over HTTP, on a dedicated thread, so that scrapes take
+//! no time from the executors.
 //!
 //! A connection carries one request, whose body is not read. The limits below bound the cost of
 //! slow or hostile clients.
@@ -28,7 +29,8 @@ use crate::server::own_host::is_private;
 use crate::server::shared::SharedServerState;
 use crate::service::HealthProbe;
 
-/// The maximum number of open connections. A new connection beyond it closes the oldest, so that scrapes succeed during a flood.
+/// The maximum number of open connections. A new connection beyond it closes the oldest, so that
+/// scrapes succeed during a flood.
 const MAX_CONNECTIONS: usize = 64;
 
 /// The maximum size of a request's head (request line and headers).
@@ -46,7 +48,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// A function that returns the HTTP response for a request path.
 type PathHandler = Arc<dyn Fn(&str) -> prometheus::Result<Response<String>> + Send + Sync>;
 
-/// Serves the metrics on a separate thread until the process ends, at `addr` and at the same port of the server's other addresses.
+/// Serves the metrics on a separate thread until the process ends, at `addr` and at the same port
+/// of the server's other addresses.
 pub(in crate::server) fn serve(
     metrics: Arc<Metrics>,
     shared: Arc<SharedServerState>,
@@ -59,7 +62,8 @@ pub(in crate::server) fn serve(
     )
 }
 
-/// Serves the result of `text` at every path. Used by processes other than servers, such as the archiver.
+/// Serves the result of `text` at every path. Used by processes other than servers, such as the
+/// archiver.
 ///
 /// # Errors
 /// When the address cannot be bound.
@@ -77,7 +81,8 @@ fn listen(addr: SocketAddr, host: HostAddresses, respond: PathHandler) -> io::Re
         let connections = RefCell::default();
         let accept = |listener| accept_all(listener, &connections, &respond);
 
-        // The metrics need no client certificate. So if `addr` is private, the server's public addresses are not opened for them.
+        // The metrics need no client certificate. So if `addr` is private, the server's public
+        // addresses are not opened for them.
         let may_listen = |ip| is_private(ip) || !is_private(addr.ip());
         let extra_addresses = host.serve_extra_if(addr, may_listen, |addr| bind(addr).map(accept));
         runtime.block_on(or(extra_addresses, accept(listener)));
@@ -92,7 +97,8 @@ fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Accepts connections forever. `connections` has the open connections of all listeners, which share one limit.
+/// Accepts connections forever. `connections` has the open connections of all listeners, which
+/// share one limit.
 async fn accept_all(
     listener: TcpListener,
     connections: &RefCell<VecDeque<JoinHandle<()>>>,
@@ -103,7 +109,8 @@ async fn accept_all(
             Ok((stream, _)) => {
                 let connection = tokio::spawn(serve_connection(stream, Arc::clone(respond)));
                 admit(&mut connections.borrow_mut(), connection);
-                // Let the new connection run first. During a flood, later connections could otherwise evict it before it starts.
+                // Let the new connection run first. During a flood, later connections could
+                // otherwise evict it before it starts.
                 yield_now().await;
             }
             Err(error) => {

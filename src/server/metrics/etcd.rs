@@ -9,10 +9,11 @@ use strum::VariantArray;
 use super::replica::advance_counter;
 use super::table::{EtcdMetrics, Metrics};
 use crate::replica::{Replica, ServerRole};
-use crate::service::{ApiFamily, CallId, ETCD_VERSION, Method, ClientService, CallShape};
+use crate::service::{ApiFamily, CallId, CallShape, ClientService, ETCD_VERSION, Method};
 use crate::types::{NodeId, Term};
 
-/// The mökv metrics that are also exported under an etcd name, as pairs of both names. They are copied at each scrape.
+/// The mökv metrics that are also exported under an etcd name, as pairs of both names. They are
+/// copied at each scrape.
 pub(super) const COPIES: [(&str, &str); 17] = [
     ("mokv_raft_has_leader", "etcd_server_has_leader"),
     ("mokv_raft_leader_changes_total", "etcd_server_leader_changes_seen_total"),
@@ -64,7 +65,8 @@ impl EtcdMetrics {
         advance_counter(&self.etcd_debugging_mvcc_db_compaction_keys_total, counts.freed_versions);
     }
 
-    /// Returns all metrics with etcd's names: copies of those in `own`, which are mökv's, and the ones that exist only for etcd.
+    /// Returns all metrics with etcd's names: copies of those in `own`, which are mökv's, and the
+    /// ones that exist only for etcd.
     pub(super) fn gather(&self, own: &[MetricFamily]) -> Vec<MetricFamily> {
         let copies = COPIES.iter().filter_map(|(source, name)| {
             let mut copy = own.iter().find(|family| family.name() == *source)?.clone();
@@ -77,7 +79,8 @@ impl EtcdMetrics {
     }
 }
 
-/// Returns etcd's labels `grpc_method`, `grpc_service` and `grpc_type` for `method`, or `None` if etcd's API has no such method.
+/// Returns etcd's labels `grpc_method`, `grpc_service` and `grpc_type` for `method`, or `None` if
+/// etcd's API has no such method.
 pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
     let (service, name) = method.path()[1..].split_once('/')?;
     let kind = match method.row().shape {
@@ -88,7 +91,8 @@ pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
     (method.row().api == ApiFamily::Etcd).then_some([name, service, kind])
 }
 
-/// Replaces the labels `method` and `code` by etcd's gRPC labels. Returns `None` for a method that etcd's API lacks.
+/// Replaces the labels `method` and `code` by etcd's gRPC labels. Returns `None` for a method that
+/// etcd's API lacks.
 fn relabel(mut metric: Metric) -> Option<Metric> {
     let mut labels = Vec::new();
     for label in metric.take_label() {
@@ -129,9 +133,11 @@ pub(in crate::server) struct PeerCounts {
     pub(in crate::server) received_bytes: u64,
     pub(in crate::server) sent_bytes: u64,
     pub(in crate::server) failures: u64,
-    /// The peer's member id in hex, used as the label of its series. Empty until the first publication.
+    /// The peer's member id in hex, used as the label of its series. Empty until the first
+    /// publication.
     label: String,
-    /// The sequence number of the last gossip probe whose round trip was recorded, so that none is recorded twice.
+    /// The sequence number of the last gossip probe whose round trip was recorded, so that none is
+    /// recorded twice.
     probe: Option<u32>,
     /// The term and the time of the last heartbeat.
     last_heartbeat: Option<(Term, u64)>,
@@ -139,8 +145,14 @@ pub(in crate::server) struct PeerCounts {
 }
 
 impl PeerCounts {
-    /// Records a heartbeat to the peer. As in etcd, it counts as late if more than two intervals have passed since the previous one in the same term.
-    pub(in crate::server) fn record_heartbeat(&mut self, term: Term, interval_ms: u64, now_ms: u64) {
+    /// Records a heartbeat to the peer. As in etcd, it counts as late if more than two intervals
+    /// have passed since the previous one in the same term.
+    pub(in crate::server) fn record_heartbeat(
+        &mut self,
+        term: Term,
+        interval_ms: u64,
+        now_ms: u64,
+    ) {
         if let Some((last_term, last_ms)) = self.last_heartbeat.replace((term, now_ms))
             && last_term == term
             && now_ms > last_ms + 2 * interval_ms

@@ -42,7 +42,8 @@ use table::EtcdMetrics;
 /// The interval at which the executors' counts and the replica's status are published.
 pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns all metrics of a server except those with etcd's names. The manual's table of metrics is generated from them.
+/// Returns all metrics of a server except those with etcd's names. The manual's table of metrics is
+/// generated from them.
 #[must_use]
 pub fn all_metrics() -> Vec<Box<dyn Collector>> {
     Metrics::new(Path::new(""), false).into_collectors()
@@ -55,7 +56,8 @@ impl Metrics {
         let metrics = Metrics::register(data_dir.to_owned(), Default::default(), etcd);
         metrics.mokv_build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         metrics.set_start_time();
-        // Create all series with the value 0. Prometheus sees no increase for a counter that first appears with the value 1.
+        // Create all series with the value 0. Prometheus sees no increase for a counter that first
+        // appears with the value 1.
         for failure in RequestFailure::VARIANTS {
             let reason = <&str>::from(failure);
             metrics.mokv_raft_proposals_failed_total.with_label_values(&[reason]);

@@ -1,4 +1,5 @@
-//! Counts the calls and watches that are rejected for lack of capacity, and logs their clients at a bounded rate.
+//! Counts the calls and watches that are rejected for lack of capacity, and logs their clients at a
+//! bounded rate.
 
 use std::cell::RefCell;
 use std::time::Instant;
@@ -9,7 +10,7 @@ use strum::VariantArray;
 use super::table::Metrics;
 use crate::escape::escape;
 use crate::rpc::failure_log::FailureLogLimiter;
-use crate::service::{Error, Method, OverloadCause, ClientIdentity};
+use crate::service::{ClientIdentity, Error, Method, OverloadCause};
 
 const PREFIX_QUOTA: &str = "prefix_quota";
 

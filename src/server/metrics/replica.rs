@@ -10,13 +10,18 @@ use super::table::Metrics;
 use crate::escape::escape;
 use crate::gossip::GossipState;
 use crate::raft::{PeerStatus, RaftStatus};
-use crate::replica::{ReplicaAction, ReplicaResponse, StoreSummary, ReplicaEvent, RequestFailure, IntegrityEvent, ServerRole, SlowComponents};
+use crate::replica::{
+    IntegrityEvent, ReplicaAction, ReplicaEvent, ReplicaResponse, RequestFailure, ServerRole,
+    SlowComponents, StoreSummary,
+};
 use crate::service::{ClientService, WatchCounts};
 use crate::storage::{BlockWrite, DiskOp, FileName};
 use crate::store::QuotaUse;
-use crate::types::{Configuration, NodeId, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, Configuration, NodeId};
 
-/// A voter that has not responded to the leader for this long counts as failed in `mokv_raft_failures_tolerated`. It spans many heartbeats, but is less than an operator's reaction time.
+/// A voter that has not responded to the leader for this long counts as failed in
+/// `mokv_raft_failures_tolerated`. It spans many heartbeats, but is less than an operator's
+/// reaction time.
 const SILENT_AFTER_MS: u64 = 5_000;
 
 impl Metrics {
@@ -42,16 +47,26 @@ impl Metrics {
 
     fn count_event(&self, event: &ReplicaEvent) {
         match event {
-            ReplicaEvent::LeaderChanged { leader: Some(_), .. } => self.mokv_raft_leader_changes_total.inc(),
-            ReplicaEvent::GossipMemberChanged { state: GossipState::Suspect, .. } => self.mokv_gossip_suspicions_total.inc(),
-            ReplicaEvent::GossipMemberChanged { state: GossipState::Dead, .. } => self.mokv_gossip_deaths_total.inc(),
+            ReplicaEvent::LeaderChanged { leader: Some(_), .. } => {
+                self.mokv_raft_leader_changes_total.inc()
+            }
+            ReplicaEvent::GossipMemberChanged { state: GossipState::Suspect, .. } => {
+                self.mokv_gossip_suspicions_total.inc()
+            }
+            ReplicaEvent::GossipMemberChanged { state: GossipState::Dead, .. } => {
+                self.mokv_gossip_deaths_total.inc()
+            }
             ReplicaEvent::BadGossip { .. } => self.mokv_gossip_messages_refused_total.inc(),
             ReplicaEvent::SnapshotTaken { len_bytes, took_ms, .. } => {
                 self.mokv_snapshot_duration_seconds.observe(*took_ms as f64 / 1000.0);
                 self.mokv_snapshot_size_bytes.set(*len_bytes as i64);
             }
-            ReplicaEvent::Integrity(IntegrityEvent::FileCorrupt(_)) => self.mokv_damaged_files_total.inc(),
-            ReplicaEvent::Integrity(IntegrityEvent::Agreed(_)) => self.mokv_hash_agreements_total.inc(),
+            ReplicaEvent::Integrity(IntegrityEvent::FileCorrupt(_)) => {
+                self.mokv_damaged_files_total.inc()
+            }
+            ReplicaEvent::Integrity(IntegrityEvent::Agreed(_)) => {
+                self.mokv_hash_agreements_total.inc()
+            }
             ReplicaEvent::SnapshotInstalled(_) => self.mokv_snapshot_installs_total.inc(),
             _ => {}
         }
@@ -69,7 +84,8 @@ impl Metrics {
         }
     }
 
-    /// Records the duration of a completed disk op: a durable write (log, term and vote, or identity), or a write to a snapshot.
+    /// Records the duration of a completed disk op: a durable write (log, term and vote, or
+    /// identity), or a write to a snapshot.
     pub(in crate::server) fn count_write(&self, op: &DiskOp, took: Duration) {
         if let DiskOp::WriteDurable(write) = op
             && write.file != FileName::LogEnd
@@ -85,9 +101,11 @@ impl Metrics {
         }
     }
 
-    /// Updates the gauges and counters from the replica's status. `now_ms` is the time on the replica's clock.
+    /// Updates the gauges and counters from the replica's status. `now_ms` is the time on the
+    /// replica's clock.
     pub(in crate::server) fn observe(&self, service: &ClientService, now_ms: u64) {
-        // Skip this update if a scrape holds the lock. The executor must not block, and the next update follows soon.
+        // Skip this update if a scrape holds the lock. The executor must not block, and the next
+        // update follows soon.
         let Ok(mut exported_quotas) = self.gauges.try_lock() else { return };
         let replica = service.replica();
         let status = replica.status();
@@ -154,7 +172,8 @@ impl Metrics {
         self.mokv_slow.with_label_values(&["link"]).set(slow_components.link.is_some().into());
     }
 
-    /// Updates the gauges of the store. While the store is being recovered, `contents` is `None`, and scrapes omit these gauges.
+    /// Updates the gauges of the store. While the store is being recovered, `contents` is `None`,
+    /// and scrapes omit these gauges.
     fn observe_contents(&self, contents: Option<StoreSummary>, is_auth_enabled: bool) {
         let StoreSummary { revision, compacted, keys, payload_bytes, leases } =
             contents.unwrap_or_default();
@@ -170,16 +189,19 @@ impl Metrics {
         }
     }
 
-    /// Updates the gauges of the prefixes whose quota or usage differs from `exported`, the values that were last exported.
+    /// Updates the gauges of the prefixes whose quota or usage differs from `exported`, the values
+    /// that were last exported.
     fn observe_quotas(&self, exported: &mut Vec<QuotaUse>, quotas: &[QuotaUse]) {
-        if !exported.iter().map(|usage| &usage.prefix).eq(quotas.iter().map(|usage| &usage.prefix)) {
+        if !exported.iter().map(|usage| &usage.prefix).eq(quotas.iter().map(|usage| &usage.prefix))
+        {
             self.mokv_prefix_size_bytes.reset();
             self.mokv_prefix_quota_bytes.reset();
             exported.clear();
         }
 
         exported.resize(quotas.len(), QuotaUse::default());
-        for (exported, quota) in exported.iter_mut().zip(quotas).filter(|(exported, quota)| *exported != *quota)
+        for (exported, quota) in
+            exported.iter_mut().zip(quotas).filter(|(exported, quota)| *exported != *quota)
         {
             let labels = [escape(&quota.prefix)];
             self.mokv_prefix_quota_bytes.with_label_values(&labels).set(quota.limit_bytes as f64);
@@ -193,12 +215,14 @@ impl Metrics {
         self.mokv_raft_members.with_label_values(&["voter"]).set(voters.len() as i64);
         self.mokv_raft_members.with_label_values(&["learner"]).set(learners.len() as i64);
 
-        // Only the leader exports these gauges. Resetting them removes the series of former members, and all series on a follower.
+        // Only the leader exports these gauges. Resetting them removes the series of former
+        // members, and all series on a follower.
         self.mokv_raft_failures_tolerated.reset();
         self.mokv_raft_follower_lag_entries.reset();
         self.mokv_raft_follower_contact_age_seconds.reset();
         if is_leader {
-            let tolerated = failures_tolerated(raft.configuration, |id| is_responsive(raft, id, now_ms));
+            let tolerated =
+                failures_tolerated(raft.configuration, |id| is_responsive(raft, id, now_ms));
             self.mokv_raft_failures_tolerated.with_label_values::<&str>(&[]).set(tolerated);
         }
         for (id, peer) in &raft.progress {
@@ -211,7 +235,8 @@ impl Metrics {
         }
     }
 
-    /// Updates the term gauge, and counts each term since the last call as an election. The term at startup does not count.
+    /// Updates the term gauge, and counts each term since the last call as an election. The term at
+    /// startup does not count.
     fn observe_term(&self, term: i64) {
         let gauge = self.mokv_raft_term.with_label_values::<&str>(&[]);
         let last = gauge.get();
@@ -232,8 +257,12 @@ pub(super) fn advance_counter(counter: &IntCounter, count: u64) {
     counter.inc_by(count - counter.get());
 }
 
-/// Returns how many more voters may fail before the cluster loses its majority, or a negative number if it already has. In a joint configuration, the weaker half decides.
-fn failures_tolerated(configuration: &Configuration, is_responsive: impl Fn(NodeId) -> bool) -> i64 {
+/// Returns how many more voters may fail before the cluster loses its majority, or a negative
+/// number if it already has. In a joint configuration, the weaker half decides.
+fn failures_tolerated(
+    configuration: &Configuration,
+    is_responsive: impl Fn(NodeId) -> bool,
+) -> i64 {
     let Configuration { voters, outgoing, .. } = configuration;
     let halves = [voters, outgoing].into_iter().filter(|half| !half.is_empty());
     let spare = |half: &BTreeSet<NodeId>| {
@@ -243,7 +272,8 @@ fn failures_tolerated(configuration: &Configuration, is_responsive: impl Fn(Node
     halves.map(spare).min().unwrap_or(0)
 }
 
-/// Returns whether a voter has responded to the leader recently. The leader itself counts as responsive.
+/// Returns whether a voter has responded to the leader recently. The leader itself counts as
+/// responsive.
 fn is_responsive(raft: &RaftStatus<'_>, id: NodeId, now_ms: u64) -> bool {
     let is_recent = |peer: &PeerStatus| now_ms < peer.last_contact_ms + SILENT_AFTER_MS;
     id == raft.id || raft.progress.get(&id).is_some_and(is_recent)

@@ -1,6 +1,7 @@
 //! Counts the clients' calls and measures their duration.
 //!
-//! Each executor counts without atomics, and adds its counts to the shared metrics 4 times per second.
+//! Each executor counts without atomics, and adds its counts to the shared metrics 4 times per
+//! second.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::rejections::CapacityRejections;
 use super::table::{CALL_BOUNDS, EtcdMetrics, Metrics};
 use crate::replica::{LatencyBucket, TrafficStats};
 use crate::rpc::client_port::{CallEnd, CallObserver};
-use crate::service::{EncodeResponse, Error, Method, Response, CallShape, ClientIdentity};
+use crate::service::{CallShape, ClientIdentity, EncodeResponse, Error, Method, Response};
 
 /// The methods that the web console plots as reads.
 const READS: [Method; 5] =
@@ -27,11 +28,14 @@ const WRITES: [Method; 6] =
 /// One executor's local counters for client calls.
 pub(in crate::server) struct RpcCounters {
     metrics: Arc<Metrics>,
-    /// The number of finished calls, indexed by method, with one counter for each way that a call can end.
+    /// The number of finished calls, indexed by method, with one counter for each way that a call
+    /// can end.
     requests: Vec<Vec<(CallEnd, LocalIntCounter)>>,
-    /// The call durations, indexed by method. `None` for streams that last as long as the client wants.
+    /// The call durations, indexed by method. `None` for streams that last as long as the client
+    /// wants.
     durations: Vec<Option<LocalHistogram>>,
-    /// The counters for etcd's gRPC metrics, indexed by method. `None` if those metrics are off, or etcd lacks the method.
+    /// The counters for etcd's gRPC metrics, indexed by method. `None` if those metrics are off, or
+    /// etcd lacks the method.
     etcd_counts: Vec<Option<EtcdMethodCounters>>,
     /// The counter for `etcd_mvcc_range_total`. `None` if etcd's metrics are off.
     ranges: Option<LocalIntCounter>,
@@ -82,7 +86,8 @@ impl RpcCounters {
                 || metrics.mokv_rpc_request_duration_seconds.with_label_values(&[method]);
             (!method.is_endless()).then(|| histogram().local())
         };
-        let etcd_counts = |method: &Method| EtcdMethodCounters::new(metrics.etcd.as_ref()?, *method);
+        let etcd_counts =
+            |method: &Method| EtcdMethodCounters::new(metrics.etcd.as_ref()?, *method);
 
         RpcCounters {
             etcd_counts: Method::VARIANTS.iter().map(etcd_counts).collect(),
@@ -105,7 +110,8 @@ impl RpcCounters {
         self.metrics.mokv_rpc_in_flight.add(self.in_flight.take());
         self.etcd_counts.iter().flatten().for_each(EtcdMethodCounters::flush);
         self.ranges.iter().for_each(LocalIntCounter::flush);
-        if let (Some(etcd), (received, sent)) = (&self.metrics.etcd, self.transferred_bytes.take()) {
+        if let (Some(etcd), (received, sent)) = (&self.metrics.etcd, self.transferred_bytes.take())
+        {
             etcd.etcd_network_client_grpc_received_bytes_total.inc_by(received);
             etcd.etcd_network_client_grpc_sent_bytes_total.inc_by(sent);
         }
@@ -113,7 +119,8 @@ impl RpcCounters {
 }
 
 impl Metrics {
-    /// Returns the total numbers of reads and writes, by duration, that all executors have published so far. The web console plots them.
+    /// Returns the total numbers of reads and writes, by duration, that all executors have
+    /// published so far. The web console plots them.
     pub(in crate::server) fn traffic(&self, at_ms: u64) -> TrafficStats {
         let reads = self.calls_by_duration(&READS);
         let writes = self.calls_by_duration(&WRITES);
@@ -125,7 +132,8 @@ impl Metrics {
         TrafficStats { at_ms, buckets: CALL_BOUNDS.iter().enumerate().map(bucket).collect() }
     }
 
-    /// Returns the number of calls of `methods` in each duration bucket, not cumulated. The last bucket also includes all slower calls.
+    /// Returns the number of calls of `methods` in each duration bucket, not cumulated. The last
+    /// bucket also includes all slower calls.
     fn calls_by_duration(&self, methods: &[Method]) -> [u64; CALL_BOUNDS.len()] {
         let mut counts = [0; CALL_BOUNDS.len()];
         for method in methods {
@@ -137,7 +145,8 @@ impl Metrics {
                 *count += bucket.cumulative_count() - faster_count;
                 faster_count = bucket.cumulative_count();
             }
-            counts[CALL_BOUNDS.len() - 1] += histogram.get_sample_count().saturating_sub(faster_count);
+            counts[CALL_BOUNDS.len() - 1] +=
+                histogram.get_sample_count().saturating_sub(faster_count);
         }
         counts
     }

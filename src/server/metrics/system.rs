@@ -1,4 +1,5 @@
-//! Measures the resource usage of the process (CPU, memory, file descriptors) and the space on its disk.
+//! Measures the resource usage of the process (CPU, memory, file descriptors) and the space on its
+//! disk.
 //!
 //! The `prometheus` crate can export the process, too, but it counts CPU time in whole seconds: too
 //! coarse for the rate of a server that is nearly idle.
@@ -21,7 +22,8 @@ impl Metrics {
         self.process_start_time_seconds.set(now.as_secs_f64());
     }
 
-    /// Updates the busy time of an executor. Must be called on that executor, because it reads the calling thread's CPU clock.
+    /// Updates the busy time of an executor. Must be called on that executor, because it reads the
+    /// calling thread's CPU clock.
     pub(in crate::server) fn measure_executor(&self, executor: usize) {
         let busy = self.mokv_executor_busy_seconds_total.with_label_values(&[executor.to_string()]);
         advance_to_clock(&busy, ClockId::ThreadCPUTime);
@@ -60,7 +62,9 @@ impl Metrics {
     }
 }
 
-/// Counts the open file descriptors of this process. Since Linux 6.2, the count is the size of `/proc/self/fd`. Older kernels report 0 there, so the directory is listed, which costs the executor that serves the scrape a microsecond per connection.
+/// Counts the open file descriptors of this process. Since Linux 6.2, the count is the size of
+/// `/proc/self/fd`. Older kernels report 0 there, so the directory is listed, which costs the
+/// executor that serves the scrape a microsecond per connection.
 fn count_open_files() -> io::Result<u64> {
     match fs::metadata(DESCRIPTORS)?.len() {
         0 => Ok(fs::read_dir(DESCRIPTORS)?.count() as u64),
@@ -100,7 +104,8 @@ mod tests {
         let metrics = Metrics::new(&std::env::temp_dir(), false);
         let files = Vec::from_iter((0..FILES).map(|_| fs::File::open("/dev/null").unwrap()));
 
-        // Listing the directory would allocate a name for each entry, so few allocations prove that it was not listed.
+        // Listing the directory would allocate a name for each entry, so few allocations prove that
+        // it was not listed.
         let allocations = allocation_counter::measure(|| metrics.measure_system()).count_total;
         assert!(allocations < 20, "{allocations} allocations");
         assert!(metrics.process_open_fds.get() >= files.len() as i64);

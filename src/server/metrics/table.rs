@@ -9,20 +9,24 @@ use prometheus::{
     IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-/// The histogram buckets for call durations, in seconds. A write takes one disk flush and one round trip, so the buckets begin below the fastest disk and end where clients time out.
+/// The histogram buckets for call durations, in seconds. A write takes one disk flush and one round
+/// trip, so the buckets begin below the fastest disk and end where clients time out.
 pub(super) const CALL_BOUNDS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
-/// The histogram buckets for durable writes, in seconds. They range from a disk with a power-protected cache to one that is about to fail.
+/// The histogram buckets for durable writes, in seconds. They range from a disk with a
+/// power-protected cache to one that is about to fail.
 const FSYNC_BOUNDS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 5.0,
 ];
-/// The histogram buckets for peer round trips, in seconds. They begin at 1 ms, because gossip measures whole milliseconds.
+/// The histogram buckets for peer round trips, in seconds. They begin at 1 ms, because gossip
+/// measures whole milliseconds.
 const ROUND_TRIP_BOUNDS: [f64; 12] =
     [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 4.096];
-/// The histogram buckets for snapshot durations, in seconds. A snapshot takes long, because it is throttled to leave most of the disk's time to the log.
+/// The histogram buckets for snapshot durations, in seconds. A snapshot takes long, because it is
+/// throttled to leave most of the disk's time to the log.
 const SNAPSHOT_BOUNDS: [f64; 10] = [0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0];
 
 /// Defines a struct with a field for each metric. The name of the field is the name of the
@@ -48,7 +52,8 @@ macro_rules! metrics {
         }
 
         impl $set {
-            /// Creates and registers the metrics. Panics on an invalid or duplicate name, so any test that creates them catches the mistake.
+            /// Creates and registers the metrics. Panics on an invalid or duplicate name, so any
+            /// test that creates them catches the mistake.
             pub(super) fn register($($field: $field_type),*) -> $set {
                 let registry = Registry::new();
                 $(

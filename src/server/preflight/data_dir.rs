@@ -1,4 +1,5 @@
-//! Checks that the data directory is set and writable, has free space, and is not used by another server.
+//! Checks that the data directory is set and writable, has free space, and is not used by another
+//! server.
 
 use std::fs;
 use std::path::Path;
@@ -6,26 +7,32 @@ use std::path::Path;
 use rustix::fs::{Access, access, statfs};
 
 use super::{PreflightCheck, StartKind};
-use crate::server::data_dir::{LOCK_FILE, DataDirLockError, has_data, member_dir_of, lock, was_member};
+use crate::server::data_dir::{
+    DataDirLockError, LOCK_FILE, has_data, lock, member_dir_of, was_member,
+};
 use crate::server::disk::{self, FREE_INODES_ADVICE, closest_existing};
 use crate::server::settings::ServerSettings;
 
-/// The advice for a data directory on temporary storage. The data must be saved through the running server, because under systemd's `PrivateTmp=` even a stop deletes the directory.
+/// The advice for a data directory on temporary storage. The data must be saved through the running
+/// server, because under systemd's `PrivateTmp=` even a stop deletes the directory.
 const TEMPORARY_DIR_ADVICE: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
     then set --data-dir to a lasting directory, and restore FILE there (docs/reference/configuration.md#the-data-directory)";
 
 const NAME: &str = "data directory";
 pub(super) const DISK_SPACE: &str = "disk space";
-/// The free space below which the check warns. It is enough for some log segments and a small snapshot.
+/// The free space below which the check warns. It is enough for some log segments and a small
+/// snapshot.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
-/// The number of free inodes below which the check warns. It is enough for the files of a new member and some log segments.
+/// The number of free inodes below which the check warns. It is enough for the files of a new
+/// member and some log segments.
 const LOW_INODE_COUNT: u64 = 32;
 /// Filesystems that lose their data at a reboot: `TMPFS_MAGIC`, `RAMFS_MAGIC`.
 const VOLATILE_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Fails if no data directory is set.
 ///
-/// Releases up to 0.10.0 defaulted to the temporary directory. If a member's data is still there, the advice is to move it, because the member would start empty in any other directory.
+/// Releases up to 0.10.0 defaulted to the temporary directory. If a member's data is still there,
+/// the advice is to move it, because the member would start empty in any other directory.
 #[must_use]
 pub fn check_data_dir_is_set(settings: &ServerSettings) -> Option<PreflightCheck> {
     if settings.has_data_dir() {
@@ -48,16 +55,22 @@ pub fn check_data_dir_is_set(settings: &ServerSettings) -> Option<PreflightCheck
     ))
 }
 
-/// Checks that `dir` is usable and has free space. Does not create it: if the check runs as another user than the server, the server could not use the new directory.
+/// Checks that `dir` is usable and has free space. Does not create it: if the check runs as another
+/// user than the server, the server could not use the new directory.
 pub(super) fn check(dir: &Path, start_kind: StartKind) -> [PreflightCheck; 2] {
     let existing = closest_existing(dir);
     [check_usable(dir, existing, start_kind), check_free_space(existing)]
 }
 
-/// Warns if the filesystem of `dir` has few free inodes. That is easy to miss, because `df` still shows free space.
+/// Warns if the filesystem of `dir` has few free inodes. That is easy to miss, because `df` still
+/// shows free space.
 pub(super) fn check_inodes(dir: &Path) -> Option<PreflightCheck> {
     let free = disk::free_inodes(dir).filter(|free| *free < LOW_INODE_COUNT)?;
-    Some(PreflightCheck::warn("inodes", format!("{free} inodes are free at {}", dir.display()), FREE_INODES_ADVICE))
+    Some(PreflightCheck::warn(
+        "inodes",
+        format!("{free} inodes are free at {}", dir.display()),
+        FREE_INODES_ADVICE,
+    ))
 }
 
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
@@ -69,7 +82,8 @@ fn check_usable(dir: &Path, existing: &Path, start_kind: StartKind) -> Preflight
     };
 
     let usable = if member_dir.join(LOCK_FILE).exists() {
-        // Also require the permission to create files. A server that can only overwrite its files would stop when its log segment is full.
+        // Also require the permission to create files. A server that can only overwrite its files
+        // would stop when its log segment is full.
         match lock(dir, &member_dir) {
             Err(error) if !(error.is_in_use && start_kind == StartKind::Restart) => Err(error),
             _ => may_create_in(&member_dir),
@@ -127,7 +141,8 @@ fn check_free_space(dir: &Path) -> PreflightCheck {
     PreflightCheck::ok(DISK_SPACE, format!("{free_mib} MiB free"))
 }
 
-/// Returns whether `dir` is in a directory that systemd has mounted for `PrivateTmp=`; see proc_pid_mountinfo(5).
+/// Returns whether `dir` is in a directory that systemd has mounted for `PrivateTmp=`; see
+/// proc_pid_mountinfo(5).
 fn is_in_private_tmp(dir: &Path, mounts: &str) -> bool {
     let roots_and_points = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(3);

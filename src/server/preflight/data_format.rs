@@ -1,11 +1,12 @@
 //! Reports the file format versions of a data directory, and those that this program can read.
 //!
-//! Only `mokv doctor` and `mokv recover` run this check. A starting server does not need it, because it detects the same faults when it recovers its files.
+//! Only `mokv doctor` and `mokv recover` run this check. A starting server does not need it,
+//! because it detects the same faults when it recovers its files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{PreflightCheck, CheckResult};
+use super::{CheckResult, PreflightCheck};
 use crate::backup::archive;
 use crate::server::data_dir;
 use crate::server::disk::StdDisk;

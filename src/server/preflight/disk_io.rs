@@ -1,4 +1,5 @@
-//! Checks that the disk supports each kind of operation that a server needs, using the server's own I/O code.
+//! Checks that the disk supports each kind of operation that a server needs, using the server's own
+//! I/O code.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::{fs, process};
 
 use bytes::Bytes;
 
-use super::{PreflightCheck, CheckResult};
+use super::{CheckResult, PreflightCheck};
 use crate::runtime::{self, IoBackend};
 use crate::server::disk::{AsyncDisk, closest_existing, remedy};
 use crate::storage::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
@@ -22,7 +23,9 @@ pub(super) fn check(data_dir: &Path, io: IoBackend) -> PreflightCheck {
         fs::remove_dir_all(&dir).and(result)
     });
     match result {
-        Ok(took) => PreflightCheck::ok(NAME, format!("a durable write took {took:.1?} and was read back")),
+        Ok(took) => {
+            PreflightCheck::ok(NAME, format!("a durable write took {took:.1?} and was read back"))
+        }
         Err(error) => {
             // A full disk is only a warning: a server starts on it, so that keys can be deleted.
             let is_full = error.kind() == ErrorKind::StorageFull;
@@ -33,7 +36,8 @@ pub(super) fn check(data_dir: &Path, io: IoBackend) -> PreflightCheck {
     }
 }
 
-/// Creates, renames, writes, reads and removes a file in `dir`. Returns the duration of a durable write.
+/// Creates, renames, writes, reads and removes a file in `dir`. Returns the duration of a durable
+/// write.
 async fn exercise(dir: &Path) -> io::Result<Duration> {
     let disk = AsyncDisk::open(dir)?;
     let spare = FileName::Spare(0);

@@ -1,6 +1,8 @@
 //! Checks that the server's user can use its files, for a `mokv doctor` that runs as root.
 //!
-//! Root passes the other checks regardless of file permissions. The server's user is assumed to be the owner of the data directory. A thread switches to that user and calls `access(2)`, so that ACLs, symlinks and parent directories have the same effect as for the server.
+//! Root passes the other checks regardless of file permissions. The server's user is assumed to be
+//! the owner of the data directory. A thread switches to that user and calls `access(2)`, so that
+//! ACLs, symlinks and parent directories have the same effect as for the server.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,7 +22,8 @@ use crate::server::host::seccomp;
 use crate::server::settings::ServerSettings;
 
 const NAME: &str = "file access";
-/// The maximum number of files that the warning lists. In a copied data directory, hundreds may be inaccessible.
+/// The maximum number of files that the warning lists. In a copied data directory, hundreds may be
+/// inaccessible.
 const MAX_NAMED_FILES: usize = 8;
 
 /// The files that a server uses but that are not in its [`ServerSettings`].
@@ -41,14 +44,18 @@ struct SystemUser {
     groups: Vec<u32>,
 }
 
-/// Warns of the files that the owner of the data directory cannot use. The check runs only if this process is root and the owner is another user; otherwise the result is `None`.
+/// Warns of the files that the owner of the data directory cannot use. The check runs only if this
+/// process is root and the owner is another user; otherwise the result is `None`.
 #[must_use]
 pub fn check_file_access(settings: &ServerSettings, others: &OtherFiles) -> Option<PreflightCheck> {
     let dir = settings.has_data_dir().then(|| closest_existing(&settings.data_dir))?;
-    let owner = dir.metadata().ok().filter(|metadata| metadata.uid() != 0 && geteuid().is_root())?;
-    // Parse the files directly. A statically linked program cannot load NSS modules, so users from LDAP and the like are not found.
+    let owner =
+        dir.metadata().ok().filter(|metadata| metadata.uid() != 0 && geteuid().is_root())?;
+    // Parse the files directly. A statically linked program cannot load NSS modules, so users from
+    // LDAP and the like are not found.
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let user = SystemUser::find(owner.uid(), owner.gid(), &read("/etc/passwd"), &read("/etc/group"));
+    let user =
+        SystemUser::find(owner.uid(), owner.gid(), &read("/etc/passwd"), &read("/etc/group"));
 
     let mut needs = required_access(settings, others);
     user.run(|| needs.retain(|(path, mode)| access(path, *mode) == Err(Errno::ACCESS)))?;
@@ -73,7 +80,8 @@ pub fn check_file_access(settings: &ServerSettings, others: &OtherFiles) -> Opti
     Some(PreflightCheck::warn(NAME, format!("{who} cannot {}", denied.join(", or ")), fix))
 }
 
-/// Returns the files and directories that a server opens, without duplicates, each with the access that the server needs.
+/// Returns the files and directories that a server opens, without duplicates, each with the access
+/// that the server needs.
 fn required_access(settings: &ServerSettings, others: &OtherFiles) -> Vec<(PathBuf, Access)> {
     let mut read = others.configs.clone();
     for tls in settings.network.client_tls.iter().chain(&settings.network.peer_tls) {
@@ -85,7 +93,8 @@ fn required_access(settings: &ServerSettings, others: &OtherFiles) -> Vec<(PathB
     read.extend(jwt_keys.flatten().cloned());
     let mut needs = Vec::from_iter(read.into_iter().map(|path| (path, Access::READ_OK)));
 
-    // The server creates a missing log file, so it needs write access to the directory. A missing directory is not reported, because systemd may create it.
+    // The server creates a missing log file, so it needs write access to the directory. A missing
+    // directory is not reported, because systemd may create it.
     for log in others.log.iter().chain([&settings.audit_log]) {
         match log.parent() {
             Some(dir) if !log.exists() => {
@@ -96,8 +105,11 @@ fn required_access(settings: &ServerSettings, others: &OtherFiles) -> Vec<(PathB
     }
 
     let member_dir = member_dir_of(&settings.data_dir);
-    let names = fs::read_dir(&member_dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let own = names.filter(|name| name.to_str().is_some_and(|file_name| is_own_file(file_name) || file_name == LOCK_FILE));
+    let names =
+        fs::read_dir(&member_dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let own = names.filter(|name| {
+        name.to_str().is_some_and(|file_name| is_own_file(file_name) || file_name == LOCK_FILE)
+    });
     let mut data = Vec::from_iter(own.map(|name| member_dir.join(name)));
     data.sort_unstable();
     for path in [closest_existing(&member_dir).to_owned()].into_iter().chain(data) {
@@ -114,13 +126,15 @@ fn required_access(settings: &ServerSettings, others: &OtherFiles) -> Vec<(PathB
     unique
 }
 
-/// Returns whether `path` names a stream of this process, such as `/dev/stdout`. These are not checked, because the server has its own streams.
+/// Returns whether `path` names a stream of this process, such as `/dev/stdout`. These are not
+/// checked, because the server has its own streams.
 fn is_stream(path: &Path) -> bool {
     path.parent().is_some_and(|dir| dir == Path::new("/dev") || dir == Path::new("/dev/fd"))
 }
 
 impl SystemUser {
-    /// Looks up the user `uid` and its groups in the contents of `/etc/passwd` and `/etc/group`. `dir_gid` is the group of the data directory.
+    /// Looks up the user `uid` and its groups in the contents of `/etc/passwd` and `/etc/group`.
+    /// `dir_gid` is the group of the data directory.
     fn find(uid: u32, dir_gid: u32, passwd: &str, group: &str) -> SystemUser {
         let account = passwd.lines().find_map(|line| match Vec::from_iter(line.split(':'))[..] {
             [name, _, id, gid, ..] if id.parse() == Ok(uid) => Some((name, gid.parse().ok()?)),
@@ -131,15 +145,19 @@ impl SystemUser {
         };
 
         let listed = group.lines().filter_map(|line| match Vec::from_iter(line.split(':'))[..] {
-            [_, _, id, members] if members.split(',').any(|member| member == name) => id.parse().ok(),
+            [_, _, id, members] if members.split(',').any(|member| member == name) => {
+                id.parse().ok()
+            }
             _ => None,
         });
-        // systemd sets the directory's group to the unit's `Group=`, so the server is assumed to have that group. The group root does not count: it is a leftover of `chown USER`.
+        // systemd sets the directory's group to the unit's `Group=`, so the server is assumed to
+        // have that group. The group root does not count: it is a leftover of `chown USER`.
         let unit_gid = (dir_gid != 0).then_some(dir_gid);
         SystemUser { name: name.to_owned(), uid, gid, groups: listed.chain(unit_gid).collect() }
     }
 
-    /// Runs `work` on a thread with the user and group ids of this user. Returns `None` if this process may not switch to them.
+    /// Runs `work` on a thread with the user and group ids of this user. Returns `None` if this
+    /// process may not switch to them.
     #[allow(unsafe_code, reason = "the C library's functions would change the ids of all threads")]
     fn run(&self, work: impl FnOnce() + Send) -> Option<()> {
         if seccomp::survives(&[SYS_setgroups, SYS_setresgid, SYS_setresuid]) != Ok(true) {

@@ -1,16 +1,23 @@
-//! Checks that the disk and the memory suffice for importing etcd's database. The check also works while etcd is running.
+//! Checks that the disk and the memory suffice for importing etcd's database. The check also works
+//! while etcd is running.
 
 use std::fs::File;
 
 use super::data_dir::DISK_SPACE;
-use super::{PreflightCheck, CheckResult, ServerSettings};
-use crate::backup::{VerifiedBackup, BackupError, BackupFormat, StoredCluster, RestoreTarget, recommended_memory_bytes};
-use crate::replica::lifecycle::startup::{DATABASE, DataDirFiles, StartOptions, import_bytes, snapshot_bytes};
+use super::{CheckResult, PreflightCheck, ServerSettings};
+use crate::backup::{
+    BackupError, BackupFormat, RestoreTarget, StoredCluster, VerifiedBackup,
+    recommended_memory_bytes,
+};
+use crate::replica::lifecycle::startup::{
+    DATABASE, DataDirFiles, StartOptions, import_bytes, snapshot_bytes,
+};
 use crate::server::data_dir::StdFiles;
 use crate::server::host::machine::memory_limit_bytes;
 
 const NAME: &str = "import";
-/// The number of attempts to scan the database. A scan may fail because a running etcd overwrites a page.
+/// The number of attempts to scan the database. A scan may fail because a running etcd overwrites a
+/// page.
 const ATTEMPTS: usize = 3;
 
 /// The disk space and memory that an import needs, as measured by a dry run.
@@ -19,8 +26,12 @@ struct ImportRequirements {
     memory_bytes: usize,
 }
 
-/// Reads the whole database as an import would, and compares its requirements with the free disk space and the memory limit.
-pub(super) fn check(settings: &ServerSettings, start_options: &StartOptions) -> Vec<PreflightCheck> {
+/// Reads the whole database as an import would, and compares its requirements with the free disk
+/// space and the memory limit.
+pub(super) fn check(
+    settings: &ServerSettings,
+    start_options: &StartOptions,
+) -> Vec<PreflightCheck> {
     let files = StdFiles::new(settings);
     let limit = memory_limit_bytes(settings.max_memory_bytes);
     let scan = || scan(&files, start_options, limit);
@@ -40,18 +51,27 @@ pub(super) fn check(settings: &ServerSettings, start_options: &StartOptions) -> 
     }
 }
 
-fn scan(files: &StdFiles, start_options: &StartOptions, limit: usize) -> Result<ImportRequirements, BackupError> {
+fn scan(
+    files: &StdFiles,
+    start_options: &StartOptions,
+    limit: usize,
+) -> Result<ImportRequirements, BackupError> {
     let file = File::open(files.path(DATABASE))?;
     let quiet = |_, _, _| {};
     let listed = StoredCluster::read(&file)?.voters();
     let backup = VerifiedBackup::open(file, true, memory_limit_bytes(0), &quiet)?;
     let memory_bytes = backup.min_memory_bytes();
-    let target = RestoreTarget { memory_bytes: limit, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
+    let target =
+        RestoreTarget { memory_bytes: limit, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
     let bytes = snapshot_bytes(backup.restore(&target, quiet)?.1)?;
     Ok(ImportRequirements { disk_bytes: import_bytes(bytes, listed, start_options), memory_bytes })
 }
 
-fn check_requirements(needs: &ImportRequirements, free_bytes: u64, limit: usize) -> [PreflightCheck; 2] {
+fn check_requirements(
+    needs: &ImportRequirements,
+    free_bytes: u64,
+    limit: usize,
+) -> [PreflightCheck; 2] {
     let disk = format!("the import needs {} MiB", needs.disk_bytes.div_ceil(1 << 20));
     let disk = if free_bytes < needs.disk_bytes {
         let cause = format!("{disk}, and {} MiB are free", free_bytes >> 20);

@@ -1,4 +1,5 @@
-//! Checks that the process can use io_uring, and that the kernel supports the operations that glommio needs.
+//! Checks that the process can use io_uring, and that the kernel supports the operations that
+//! glommio needs.
 
 use std::fs::read_to_string;
 use std::io;
@@ -35,20 +36,27 @@ pub(super) fn check() -> PreflightCheck {
         Err(error) => {
             let cause =
                 format!("cannot tell whether the unit's filter of system calls allows it: {error}");
-            return PreflightCheck::fail(NAME, cause, "let the server run a child process; see TasksMax=");
+            return PreflightCheck::fail(
+                NAME,
+                cause,
+                "let the server run a child process; see TasksMax=",
+            );
         }
     }
 
     let Err(error) = runtime::probe_uring() else {
         return PreflightCheck::ok(NAME, format!("usable, Linux {release}"));
     };
-    // In this sysctl, 0 permits io_uring for all processes, 1 only for privileged ones, and 2 for none. It exists since Linux 6.6.
+    // In this sysctl, 0 permits io_uring for all processes, 1 only for privileged ones, and 2 for
+    // none. It exists since Linux 6.6.
     let disabled = read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     let (cause, fix) = explain(&error, disabled.trim(), seccomp::is_active());
     PreflightCheck::fail(NAME, cause, fix)
 }
 
-/// Returns whether the seccomp filter allows the system calls of io_uring. The result is cached, because the test forks. `mokv recover` repeats the checks in a running server, and a fork would stall that server, which has all its data in memory.
+/// Returns whether the seccomp filter allows the system calls of io_uring. The result is cached,
+/// because the test forks. `mokv recover` repeats the checks in a running server, and a fork would
+/// stall that server, which has all its data in memory.
 fn passes_filter() -> nix::Result<bool> {
     static PASSES: OnceLock<bool> = OnceLock::new();
     if let Some(passes) = PASSES.get() {

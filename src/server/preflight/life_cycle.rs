@@ -1,16 +1,22 @@
 //! Reports the state of a data directory, and what the next start does with it.
 
 use super::data_format::check_formats;
-use super::{PreflightCheck, CheckResult, ServerSettings};
-use crate::replica::lifecycle::startup::{DataDirScan, ForeignData, MemberDir, StartError, StartRemedy, StartStep, next_step};
+use super::{CheckResult, PreflightCheck, ServerSettings};
+use crate::replica::lifecycle::startup::{
+    DataDirScan, ForeignData, MemberDir, StartError, StartRemedy, StartStep, next_step,
+};
 use crate::server::data_dir::{self, StdFiles};
 
 const NAME: &str = "life cycle";
 
-/// Fails if the directory has etcd data that the server cannot start with. This check runs before the directory is locked, so no lock file is left in it.
+/// Fails if the directory has etcd data that the server cannot start with. This check runs before
+/// the directory is locked, so no lock file is left in it.
 pub(super) fn check_for_etcd(settings: &ServerSettings) -> Option<PreflightCheck> {
     let start_options = settings.effective().start_options();
-    match next_step(&DataDirScan::read(&StdFiles::new(settings), start_options.preferred_member_dir()).ok()?, &start_options) {
+    match next_step(
+        &DataDirScan::read(&StdFiles::new(settings), start_options.preferred_member_dir()).ok()?,
+        &start_options,
+    ) {
         StartStep::Fail(StartError {
             cause,
             fix: Some(fix),
@@ -20,7 +26,8 @@ pub(super) fn check_for_etcd(settings: &ServerSettings) -> Option<PreflightCheck
     }
 }
 
-/// Warns if the directory has another program's data, which the server does not read. An existing member gets the warning too, because it may have started empty by mistake.
+/// Warns if the directory has another program's data, which the server does not read. An existing
+/// member gets the warning too, because it may have started empty by mistake.
 pub(super) fn check_for_other_data(settings: &ServerSettings) -> Option<PreflightCheck> {
     let foreign = ForeignData::find(&StdFiles::new(settings))?;
     let finding = foreign.describe(&settings.data_dir.to_string_lossy());
@@ -33,25 +40,38 @@ pub(super) fn check_for_other_data(settings: &ServerSettings) -> Option<Prefligh
     ))
 }
 
-/// Verifies the member's files, and reports the state of the directory and what the next start will do. The state is read from the disk unless it is passed as `known`. Changes nothing.
-pub(super) fn check_data(settings: &ServerSettings, known: Option<DataDirScan>) -> Vec<PreflightCheck> {
+/// Verifies the member's files, and reports the state of the directory and what the next start will
+/// do. The state is read from the disk unless it is passed as `known`. Changes nothing.
+pub(super) fn check_data(
+    settings: &ServerSettings,
+    known: Option<DataDirScan>,
+) -> Vec<PreflightCheck> {
     let formats = check_formats(&settings.data_dir);
     let start_options = settings.effective().start_options();
-    let state = match known
-        .map_or_else(|| DataDirScan::read(&StdFiles::new(settings), start_options.preferred_member_dir()), Ok)
-    {
+    let state = match known.map_or_else(
+        || DataDirScan::read(&StdFiles::new(settings), start_options.preferred_member_dir()),
+        Ok,
+    ) {
         Ok(state) => state,
-        Err(error) => return vec![formats, PreflightCheck::fail(NAME, error.to_string(), "check the disk")],
+        Err(error) => {
+            return vec![formats, PreflightCheck::fail(NAME, error.to_string(), "check the disk")];
+        }
     };
 
     let member_path = StdFiles::new(settings).path(state.member_dir.relative_path());
-    let describe = |what: &str| format!("{state}, in {}; the next start {what}", member_path.display());
+    let describe =
+        |what: &str| format!("{state}, in {}; the next start {what}", member_path.display());
     let check = match next_step(&state, &start_options) {
         StartStep::Fail(StartError { cause, fix, remedy }) => {
-            // Only warn about these remedies, because `check_for_etcd` has already failed for the same cause.
+            // Only warn about these remedies, because `check_for_etcd` has already failed for the
+            // same cause.
             let is_reported = matches!(remedy, StartRemedy::Import | StartRemedy::KeepOne);
             let outcome = if is_reported { CheckResult::Warn } else { CheckResult::Fail };
-            PreflightCheck { outcome, fix, ..PreflightCheck::ok(NAME, describe(&format!("is refused: {cause}"))) }
+            PreflightCheck {
+                outcome,
+                fix,
+                ..PreflightCheck::ok(NAME, describe(&format!("is refused: {cause}")))
+            }
         }
         ref step @ StartStep::AskToJoinMigrated(StartError { fix: Some(ref fix), .. }) => {
             PreflightCheck::fail(NAME, describe(&step.to_string()), fix.clone())
@@ -71,11 +91,18 @@ pub(super) fn check_data(settings: &ServerSettings, known: Option<DataDirScan>) 
             describe("is refused"),
             "force another member, or salvage: `mokv snapshot save FILE --salvage --data-dir DIR`",
         ),
-        StartStep::Open => PreflightCheck::ok(NAME, describe(state.describe_open_step(&start_options))),
-        step => PreflightCheck { outcome: CheckResult::Warn, ..PreflightCheck::ok(NAME, describe(&step.to_string())) },
+        StartStep::Open => {
+            PreflightCheck::ok(NAME, describe(state.describe_open_step(&start_options)))
+        }
+        step => PreflightCheck {
+            outcome: CheckResult::Warn,
+            ..PreflightCheck::ok(NAME, describe(&step.to_string()))
+        },
     };
 
-    let is_outside = start_options.preferred_member_dir() == MemberDir::EtcdSubdir && state.member_dir == MemberDir::DataDir && state.has_data;
+    let is_outside = start_options.preferred_member_dir() == MemberDir::EtcdSubdir
+        && state.member_dir == MemberDir::DataDir
+        && state.has_data;
     let copies = data_dir::describe_quarantine(&StdFiles::new(settings), state.member_dir);
     let layout = is_outside.then(|| check_layout(&start_options.data_dir));
     [formats, check]

@@ -10,7 +10,8 @@ const KIB_PER_EXECUTOR: u64 = 512;
 
 pub(super) fn check(executors: usize) -> PreflightCheck {
     let needed_kib = KIB_PER_EXECUTOR * executors as u64;
-    // A process may raise its soft limit up to the hard limit. If that fails, the current soft limit applies.
+    // A process may raise its soft limit up to the hard limit. If that fails, the current soft
+    // limit applies.
     let maximum = getrlimit(Resource::Memlock).maximum;
     let _ = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
     match getrlimit(Resource::Memlock).current.map(|bytes| bytes >> 10) {

@@ -1,6 +1,10 @@
 //! Checks everything that could stop a server, before it starts, and reports the real cause.
 //!
-//! Without these checks, faults would be hard to diagnose. glommio reports some faults late, some by a panic, and some with a wrong cause. For example, it reports a seccomp profile that forbids io_uring as a kernel that is too old. And a listening socket that shares its port (SO_REUSEPORT) would take half of another server's connections without an error. These checks use only std and plain system calls, in this order:
+//! Without these checks, faults would be hard to diagnose. glommio reports some faults late, some
+//! by a panic, and some with a wrong cause. For example, it reports a seccomp profile that forbids
+//! io_uring as a kernel that is too old. And a listening socket that shares its port (SO_REUSEPORT)
+//! would take half of another server's connections without an error. These checks use only std and
+//! plain system calls, in this order:
 //!
 //! ```text
 //!   io_uring ─► memlock ─► address ─► data directory ─► disk space ─► TLS and JWT keys ─► ports
@@ -38,7 +42,7 @@ use super::plan::PendingStart;
 use super::settings::ServerSettings;
 use super::tls::TlsContexts;
 use crate::replica::lifecycle::startup::StartDecision;
-use crate::rpc::tls::{TlsContext, TlsConfig};
+use crate::rpc::tls::{TlsConfig, TlsContext};
 use crate::runtime::IoBackend;
 use crate::types::host_and_port;
 
@@ -73,11 +77,13 @@ pub enum CheckResult {
 pub enum StartKind {
     /// A normal start: no server is running with these settings yet.
     Start,
-    /// The server is running and will restart. Until then, it holds its ports and the lock of its data directory.
+    /// The server is running and will restart. Until then, it holds its ports and the lock of its
+    /// data directory.
     Restart,
 }
 
-/// Runs all checks for a server with these settings. This takes milliseconds, unless a lookup is slow.
+/// Runs all checks for a server with these settings. This takes milliseconds, unless a lookup is
+/// slow.
 pub fn run(settings: &ServerSettings) -> Vec<PreflightCheck> {
     resolve_and_run(StartKind::Start, settings)
 }
@@ -87,7 +93,8 @@ fn resolve_and_run(start_kind: StartKind, settings: &ServerSettings) -> Vec<Pref
     run_with_host(start_kind, settings, own_host)
 }
 
-/// Runs all checks for a start or a restart. `own_host` is the result of resolving the server's own host, if it listens there. If that has failed, the ports are not checked.
+/// Runs all checks for a start or a restart. `own_host` is the result of resolving the server's own
+/// host, if it listens there. If that has failed, the ports are not checked.
 pub(super) fn run_with_host(
     start_kind: StartKind,
     settings: &ServerSettings,
@@ -110,8 +117,13 @@ pub(super) fn run_with_host(
     checks
 }
 
-/// Runs the checks of `mokv doctor`: all checks of a start, a test of the disk, and a report of what the next start will do. The `warnings` about the settings are listed before that report.
-pub fn examine(settings: &ServerSettings, warnings: Vec<PreflightCheck>, start_kind: StartKind) -> Vec<PreflightCheck> {
+/// Runs the checks of `mokv doctor`: all checks of a start, a test of the disk, and a report of
+/// what the next start will do. The `warnings` about the settings are listed before that report.
+pub fn examine(
+    settings: &ServerSettings,
+    warnings: Vec<PreflightCheck>,
+    start_kind: StartKind,
+) -> Vec<PreflightCheck> {
     let mut checks = match start_kind {
         StartKind::Start => run(settings),
         StartKind::Restart => restart::run_beside_member(settings),
@@ -126,9 +138,11 @@ pub fn examine(settings: &ServerSettings, warnings: Vec<PreflightCheck>, start_k
         return checks;
     }
 
-    // Decide on the next start only if no server holds the lock, because a running server changes its log while it is read.
-    let start =
-        lock_to_read(&settings.data_dir).ok().and_then(|_lock| PendingStart::decide(settings, None).ok());
+    // Decide on the next start only if no server holds the lock, because a running server changes
+    // its log while it is read.
+    let start = lock_to_read(&settings.data_dir)
+        .ok()
+        .and_then(|_lock| PendingStart::decide(settings, None).ok());
     let decision = start.map(|start| start.decision);
     if let Some(decision) = &decision {
         let mut decided = check_decision(settings, decision);
@@ -146,27 +160,43 @@ pub fn examine(settings: &ServerSettings, warnings: Vec<PreflightCheck>, start_k
 
 /// Adds `check` to `checks`. If a check of the same name has passed, `check` replaces it.
 fn add_or_replace(checks: &mut Vec<PreflightCheck>, check: PreflightCheck) {
-    match checks.iter_mut().find(|existing| existing.name == check.name && existing.outcome == CheckResult::Ok) {
+    match checks
+        .iter_mut()
+        .find(|existing| existing.name == check.name && existing.outcome == CheckResult::Ok)
+    {
         Some(general) => *general = check,
         None => checks.push(check),
     }
 }
 
 /// Returns the warnings that a running server would log about its certificates.
-fn check_certificates(ServerSettings { network, member, .. }: &ServerSettings) -> impl Iterator<Item = PreflightCheck> {
+fn check_certificates(
+    ServerSettings { network, member, .. }: &ServerSettings,
+) -> impl Iterator<Item = PreflightCheck> {
     let load_side = |config: &Option<TlsConfig>| load_tls(config.as_ref())?.ok().map(Arc::new);
-    let contexts =
-        TlsContexts::new(load_side(&network.client_tls), load_side(&network.peer_tls), network.verified_hosts());
+    let contexts = TlsContexts::new(
+        load_side(&network.client_tls),
+        load_side(&network.peer_tls),
+        network.verified_hosts(),
+    );
     let texts = contexts.warnings().unwrap_or_default().messages(&member.advertise_rpc_addr);
-    texts.into_iter().map(|text| PreflightCheck { outcome: CheckResult::Warn, ..PreflightCheck::ok("tls", text) })
+    texts.into_iter().map(|text| PreflightCheck {
+        outcome: CheckResult::Warn,
+        ..PreflightCheck::ok("tls", text)
+    })
 }
 
-/// Checks the address that a start has chosen to advertise, and that the peer certificate is valid for it.
-pub(super) fn check_decision(settings: &ServerSettings, decision: &StartDecision) -> Vec<PreflightCheck> {
+/// Checks the address that a start has chosen to advertise, and that the peer certificate is valid
+/// for it.
+pub(super) fn check_decision(
+    settings: &ServerSettings,
+    decision: &StartDecision,
+) -> Vec<PreflightCheck> {
     if decision.step.is_preliminary() {
         return Vec::new();
     }
-    // Skip a certificate that peers would reject at any address, because `check_tls` already reports it.
+    // Skip a certificate that peers would reject at any address, because `check_tls` already
+    // reports it.
     let tls = load_tls(settings.network.peer_tls.as_ref()).and_then(Result::ok);
     let tls = tls.filter(|tls| tls.rejection_by_peers(None).is_none());
     let host = host_and_port(&decision.advertised.addr).map(|(host, _)| host);
@@ -176,15 +206,18 @@ pub(super) fn check_decision(settings: &ServerSettings, decision: &StartDecision
 
 /// Returns `wanted`, or epoll if the checks rule io_uring out.
 pub(super) fn usable_io(wanted: IoBackend, checks: &[PreflightCheck]) -> IoBackend {
-    let mut io_checks = checks.iter().filter(|io_check| [io_uring::NAME, memlock::NAME].contains(&io_check.name));
+    let mut io_checks =
+        checks.iter().filter(|io_check| [io_uring::NAME, memlock::NAME].contains(&io_check.name));
     if io_checks.all(|check| check.outcome == CheckResult::Ok) { wanted } else { IoBackend::Epoll }
 }
 
-/// Checks the requirements of io_uring. With `--io auto`, the first unmet one is only a warning, and the server falls back to epoll.
+/// Checks the requirements of io_uring. With `--io auto`, the first unmet one is only a warning,
+/// and the server falls back to epoll.
 fn check_io(settings: &ServerSettings) -> Vec<PreflightCheck> {
     let mut io = settings.io;
     let mut run = |name, check: &dyn Fn() -> PreflightCheck| {
-        // Do not try io_uring if it will not be used, because a seccomp filter may kill the process for that.
+        // Do not try io_uring if it will not be used, because a seccomp filter may kill the process
+        // for that.
         if io == IoBackend::Epoll {
             return PreflightCheck::ok(name, "not needed with epoll");
         }
@@ -233,23 +266,34 @@ fn check_tls(settings: &ServerSettings) -> Vec<PreflightCheck> {
     let clients = load_tls(network.client_tls.as_ref());
     let peers = load_tls(network.peer_tls.as_ref());
     let rejection = peers.iter().flatten().find_map(|tls| check_acceptance(settings, tls, None));
-    let mut results = Vec::from_iter(clients.into_iter().chain(peers).map(|loaded| loaded.map(drop)));
+    let mut results =
+        Vec::from_iter(clients.into_iter().chain(peers).map(|loaded| loaded.map(drop)));
     results.dedup();
     let checks = results.into_iter().map(|result| match result {
         Ok(()) => PreflightCheck::ok("tls", "the certificates and keys can be used"),
-        Err(problem) => PreflightCheck { outcome: CheckResult::Fail, ..PreflightCheck::ok("tls", problem) },
+        Err(problem) => {
+            PreflightCheck { outcome: CheckResult::Fail, ..PreflightCheck::ok("tls", problem) }
+        }
     });
     checks.chain(rejection).collect()
 }
 
-/// Loads the certificates and keys of `config`. Returns `None` without TLS, and for a self-signed certificate, which is created later.
+/// Loads the certificates and keys of `config`. Returns `None` without TLS, and for a self-signed
+/// certificate, which is created later.
 fn load_tls(config: Option<&TlsConfig>) -> Option<Result<TlsContext, String>> {
-    config.filter(|tls| tls.self_signed_years.is_none()).map(|tls| TlsContext::load(tls.clone(), &[]))
+    config
+        .filter(|tls| tls.self_signed_years.is_none())
+        .map(|tls| TlsContext::load(tls.clone(), &[]))
 }
 
 /// Reports a certificate that peers would reject when they dial `host`.
-fn check_acceptance(settings: &ServerSettings, tls: &TlsContext, host: Option<&str>) -> Option<PreflightCheck> {
-    // Only warn if the member has no seeds or also accepts plaintext, because it then works with any certificate.
+fn check_acceptance(
+    settings: &ServerSettings,
+    tls: &TlsContext,
+    host: Option<&str>,
+) -> Option<PreflightCheck> {
+    // Only warn if the member has no seeds or also accepts plaintext, because it then works with
+    // any certificate.
     let is_needed =
         !settings.member.start_join_addrs.is_empty() && settings.network.encrypts_peers();
     let outcome = if is_needed { CheckResult::Fail } else { CheckResult::Warn };
@@ -261,12 +305,25 @@ impl PreflightCheck {
         PreflightCheck { name, outcome: CheckResult::Ok, detail: detail.into(), fix: None }
     }
 
-    fn warn(name: &'static str, cause: impl Into<String>, fix: impl Into<String>) -> PreflightCheck {
+    fn warn(
+        name: &'static str,
+        cause: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> PreflightCheck {
         PreflightCheck { outcome: CheckResult::Warn, ..PreflightCheck::fail(name, cause, fix) }
     }
 
-    fn fail(name: &'static str, cause: impl Into<String>, fix: impl Into<String>) -> PreflightCheck {
-        PreflightCheck { name, outcome: CheckResult::Fail, detail: cause.into(), fix: Some(fix.into()) }
+    fn fail(
+        name: &'static str,
+        cause: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> PreflightCheck {
+        PreflightCheck {
+            name,
+            outcome: CheckResult::Fail,
+            detail: cause.into(),
+            fix: Some(fix.into()),
+        }
     }
 }
 

@@ -5,34 +5,41 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use super::{PreflightCheck, CheckResult, ServerSettings};
+use super::{CheckResult, PreflightCheck, ServerSettings};
 use crate::replica::AddressLocality;
 use crate::replica::lifecycle::startup::{AdvertisedAddress, StartDecision, StoredMemberEntry};
 use crate::rpc::{peer, routes};
 use crate::runtime::StreamAddress;
-use crate::server::network::{ResolvedListeners, NetworkSettings};
-use crate::server::own_host::{OwnHost, is_placeholder, format_ips};
+use crate::server::network::{NetworkSettings, ResolvedListeners};
+use crate::server::own_host::{OwnHost, format_ips, is_placeholder};
 use crate::server::retry::retry;
 use crate::types::{addresses, host_and_port};
 
 pub(super) const NAME: &str = "address";
 /// The names under which the port checks are reported.
 pub(super) const PORTS: [&str; 4] = ["rpc port", "peer port", "gossip port", "metrics port"];
-/// How long to wait for a port to become free. The kernel closes the sockets of a killed server some milliseconds after its process is gone.
+/// How long to wait for a port to become free. The kernel closes the sockets of a killed server
+/// some milliseconds after its process is gone.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports the addresses of the server's own host, if it listens there.
-pub(super) fn check_address(settings: &ServerSettings, own: Option<&Result<OwnHost, String>>) -> PreflightCheck {
+pub(super) fn check_address(
+    settings: &ServerSettings,
+    own: Option<&Result<OwnHost, String>>,
+) -> PreflightCheck {
     let host = settings.bind_host().unwrap_or(&settings.bind_addr);
     match own {
-        None if settings.network.has_implied_peer_urls => {
-            PreflightCheck::ok(NAME, format!("{host} is advertised, unless the member has a stored address"))
-        }
+        None if settings.network.has_implied_peer_urls => PreflightCheck::ok(
+            NAME,
+            format!("{host} is advertised, unless the member has a stored address"),
+        ),
         None => PreflightCheck::ok(NAME, format!("{host} is advertised")),
         Some(Ok(own)) => check_own_host(host, own),
-        Some(Err(cause)) => {
-            PreflightCheck::fail(NAME, cause, "give --bind-addr with a name or address of this machine")
-        }
+        Some(Err(cause)) => PreflightCheck::fail(
+            NAME,
+            cause,
+            "give --bind-addr with a name or address of this machine",
+        ),
     }
 }
 
@@ -44,10 +51,16 @@ fn check_own_host(host: &str, own: &OwnHost) -> PreflightCheck {
     if is_placeholder(host, own.first) && own.is_unreachable() {
         let cause =
             format!("{host} is {ips} on this machine, where no other can reach this server");
-        return PreflightCheck::warn(NAME, cause, "give --listen-ip with the address that others dial");
+        return PreflightCheck::warn(
+            NAME,
+            cause,
+            "give --listen-ip with the address that others dial",
+        );
     }
     match own.omission_warning() {
-        Some((cause, fix)) => PreflightCheck::warn(NAME, format!("listening on {ips}; {cause}"), fix),
+        Some((cause, fix)) => {
+            PreflightCheck::warn(NAME, format!("listening on {ips}; {cause}"), fix)
+        }
         None if !own.listening.iter().any(|ip| routes::is_local(*ip)) => PreflightCheck::warn(
             NAME,
             format!("listening on {ips}, which this machine can bind but does not have"),
@@ -58,13 +71,18 @@ fn check_own_host(host: &str, own: &OwnHost) -> PreflightCheck {
     }
 }
 
-/// Reports the address that the start has chosen to advertise. Returns `None` if it is the configured address and nothing contradicts it.
-pub(super) fn check_advertised(settings: &ServerSettings, decision: &StartDecision) -> Option<PreflightCheck> {
+/// Reports the address that the start has chosen to advertise. Returns `None` if it is the
+/// configured address and nothing contradicts it.
+pub(super) fn check_advertised(
+    settings: &ServerSettings,
+    decision: &StartDecision,
+) -> Option<PreflightCheck> {
     let AdvertisedAddress { addr, locality, .. } = &decision.advertised;
     let configured = &settings.bind_addr;
     let host = host_and_port(addr).map_or(&**addr, |(host, _)| host);
     let is_unlisted = |urls: &[String]| {
-        !urls.is_empty() && addresses(urls).all(|listed_addr| !listed_addr.eq_ignore_ascii_case(addr))
+        !urls.is_empty()
+            && addresses(urls).all(|listed_addr| !listed_addr.eq_ignore_ascii_case(addr))
     };
     Some(match &decision.stored_entry {
         _ if *locality == AddressLocality::StoredForeign => PreflightCheck::warn(
@@ -88,11 +106,16 @@ pub(super) fn check_advertised(settings: &ServerSettings, decision: &StartDecisi
     })
 }
 
-/// Checks the ports at each listen address. A port in use fails the check only at the primary address. At the host's other addresses it is a warning, because the server starts without it.
-pub(super) fn check_all_ports(network: &NetworkSettings, own: Option<&OwnHost>) -> Vec<PreflightCheck> {
+/// Checks the ports at each listen address. A port in use fails the check only at the primary
+/// address. At the host's other addresses it is a warning, because the server starts without it.
+pub(super) fn check_all_ports(
+    network: &NetworkSettings,
+    own: Option<&OwnHost>,
+) -> Vec<PreflightCheck> {
     let mut checks = check_ports(network.listeners(own.map(|own| own.first)), PORT_TIMEOUT);
     for ip in own.iter().flat_map(|own| &own.listening[1..]) {
-        // No need to wait here: the check of the primary address has already waited for the sockets of a killed server to close.
+        // No need to wait here: the check of the primary address has already waited for the sockets
+        // of a killed server to close.
         for mut check in check_ports(network.listeners(Some(*ip)), Duration::ZERO) {
             if check.outcome == CheckResult::Fail {
                 check.outcome = CheckResult::Warn;
@@ -103,8 +126,12 @@ pub(super) fn check_all_ports(network: &NetworkSettings, own: Option<&OwnHost>) 
     checks
 }
 
-/// Checks that each of the server's ports is free. The server's own sockets use SO_REUSEPORT, so its later bind would not fail if another process used a port.
-fn check_ports(ResolvedListeners { clients, peers, metrics }: ResolvedListeners, timeout: Duration) -> Vec<PreflightCheck> {
+/// Checks that each of the server's ports is free. The server's own sockets use SO_REUSEPORT, so
+/// its later bind would not fail if another process used a port.
+fn check_ports(
+    ResolvedListeners { clients, peers, metrics }: ResolvedListeners,
+    timeout: Duration,
+) -> Vec<PreflightCheck> {
     let [rpc_port, peer_port, gossip_port, metrics_port] = PORTS;
     let gossip = peers.iter().find_map(|(addr, _)| addr.as_ip());
     let clients = clients.into_iter().map(|(addr, _)| (rpc_port, "tcp", addr));
@@ -129,7 +156,12 @@ fn check_ports(ResolvedListeners { clients, peers, metrics }: ResolvedListeners,
     ports.map(check).collect()
 }
 
-fn check_port(name: &'static str, protocol: &str, addr: SocketAddr, timeout: Duration) -> PreflightCheck {
+fn check_port(
+    name: &'static str,
+    protocol: &str,
+    addr: SocketAddr,
+    timeout: Duration,
+) -> PreflightCheck {
     let is_taken = if protocol == "udp" { peer::is_udp_taken } else { peer::is_tcp_taken };
     let free = retry(timeout, || match is_taken(addr) {
         Ok(true) => Err(io::Error::from(ErrorKind::AddrInUse)),
@@ -214,7 +246,8 @@ mod tests {
     #[test]
     fn an_address_of_another_machine_is_reported_as_such() {
         // 192.0.2.0/24 is reserved for documentation: no machine has it (RFC 5737).
-        let settings = ServerSettings { bind_addr: "192.0.2.1:8401".to_owned(), ..ServerSettings::default() };
+        let settings =
+            ServerSettings { bind_addr: "192.0.2.1:8401".to_owned(), ..ServerSettings::default() };
         let check = check_address(&settings, Some(&own_address(&settings)));
         assert!(failure(&check).starts_with("192.0.2.1 is not an address of this machine"));
     }

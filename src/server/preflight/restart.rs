@@ -1,10 +1,11 @@
 //! Checks that a running member could start again, for `mokv recover` and `mokv doctor --restart`.
 //!
-//! These are the checks of a normal start, except for the lock and the ports that the running member itself holds.
+//! These are the checks of a normal start, except for the lock and the ports that the running
+//! member itself holds.
 
 use std::path::PathBuf;
 
-use super::{PreflightCheck, StartKind, CheckResult, check_decision, data_format, network};
+use super::{CheckResult, PreflightCheck, StartKind, check_decision, data_format, network};
 use crate::replica::lifecycle::startup::StartStep;
 use crate::runtime::StreamAddress;
 use crate::server::audit;
@@ -12,12 +13,14 @@ use crate::server::network::{ListenAddr, NetworkSettings};
 use crate::server::plan::PendingStart;
 use crate::server::settings::ServerSettings;
 
-/// Checks that the member, which was started with the settings `running`, could restart with `settings`.
+/// Checks that the member, which was started with the settings `running`, could restart with
+/// `settings`.
 pub(in crate::server) fn check_restart(
     running: &ServerSettings,
     settings: &ServerSettings,
 ) -> Result<(), String> {
-    // Verify the files first. The advice for another fault may be to restart, which would be dangerous with corrupt files.
+    // Verify the files first. The advice for another fault may be to restart, which would be
+    // dangerous with corrupt files.
     check_files(running)?;
     if settings.data_dir != running.data_dir {
         let dir = settings.data_dir.display();
@@ -27,10 +30,12 @@ pub(in crate::server) fn check_restart(
     let network = without_ports_of(running.network.clone(), settings.network.clone());
     let mut checks =
         super::resolve_and_run(StartKind::Restart, &ServerSettings { network, ..settings.clone() });
-    let is_unbound = |check: &PreflightCheck| check.name == network::NAME && check.outcome == CheckResult::Fail;
+    let is_unbound =
+        |check: &PreflightCheck| check.name == network::NAME && check.outcome == CheckResult::Fail;
     let lacks_address = checks.iter().any(is_unbound);
 
-    let decision = PendingStart::decide(settings, None).map_err(|error| error.to_string())?.decision;
+    let decision =
+        PendingStart::decide(settings, None).map_err(|error| error.to_string())?.decision;
     checks.extend(check_decision(settings, &decision));
     let mut failures = super::failures(&checks);
     if let StartStep::Fail(start_error) = &decision.step
@@ -51,18 +56,22 @@ pub(in crate::server) fn check_restart(
     if settings.audits() { audit::check(&settings.audit_log) } else { Ok(()) }
 }
 
-/// Runs the checks of a start from outside the running member's process. The member is assumed to hold the ports in `settings`.
+/// Runs the checks of a start from outside the running member's process. The member is assumed to
+/// hold the ports in `settings`.
 pub(super) fn run_beside_member(settings: &ServerSettings) -> Vec<PreflightCheck> {
     let network = without_ports_of(settings.network.clone(), settings.network.clone());
     let mut checks =
         super::resolve_and_run(StartKind::Restart, &ServerSettings { network, ..settings.clone() });
 
-    // Omit the passed port checks. They tested port 0 in place of the real ports, which is of no use to the user.
-    checks.retain(|check| check.outcome != CheckResult::Ok || !network::PORTS.contains(&check.name));
+    // Omit the passed port checks. They tested port 0 in place of the real ports, which is of no
+    // use to the user.
+    checks
+        .retain(|check| check.outcome != CheckResult::Ok || !network::PORTS.contains(&check.name));
     checks
 }
 
-/// Verifies the data files. If they are corrupt, the member must not restart: it cannot heal without a leader, so its memory may have the last intact copy.
+/// Verifies the data files. If they are corrupt, the member must not restart: it cannot heal
+/// without a leader, so its memory may have the last intact copy.
 fn check_files(settings: &ServerSettings) -> Result<(), String> {
     // Retry once, because a snapshot that completes during the verification removes files.
     let verify = || data_format::verify(&settings.data_dir).map(drop);
@@ -74,7 +83,9 @@ fn check_files(settings: &ServerSettings) -> Result<(), String> {
     })
 }
 
-/// Returns `network` with port 0 in place of each port that `running` uses. Port 0 is always free, so the checks still test its IP address. A Unix socket in use gets an empty path for the same reason.
+/// Returns `network` with port 0 in place of each port that `running` uses. Port 0 is always free,
+/// so the checks still test its IP address. A Unix socket in use gets an empty path for the same
+/// reason.
 fn without_ports_of(mut running: NetworkSettings, mut network: NetworkSettings) -> NetworkSettings {
     let held = Vec::from_iter(listen_addrs(&mut running).map(|addr| addr.clone()));
     let holds = |port: u16| {

@@ -1,4 +1,5 @@
-//! The command's side of `mokv recover`: creates the socket in the data directory, and sends requests to the server that connects to it.
+//! The command's side of `mokv recover`: creates the socket in the data directory, and sends
+//! requests to the server that connects to it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -14,12 +15,13 @@ use serde::de::DeserializeOwned;
 
 use super::protocol::{RecoveredCluster, RecoveryRequest, SOCKET, at_socket, receive, send};
 use crate::replica::{RecoveryOrder, RecoveryPlan};
-use crate::server::data_dir::{LOCK_FILE, member_dir_of, is_fenced};
+use crate::server::data_dir::{LOCK_FILE, is_fenced, member_dir_of};
 use crate::server::error::ServeError;
 
 /// How long to wait for a running server to connect to the socket.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for the server to connect again after its restart. It is longer because the restart may wait for DNS.
+/// How long to wait for the server to connect again after its restart. It is longer because the
+/// restart may wait for DNS.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 const STOPPED: &str = "the server has stopped; its log says why. If `mokv status` shows no \
@@ -101,15 +103,18 @@ impl RecoverySession {
 struct RecoverySocket {
     path: PathBuf,
     listener: UnixListener,
-    /// A lock on the data directory itself, which keeps a second command from replacing the socket file.
+    /// A lock on the data directory itself, which keeps a second command from replacing the socket
+    /// file.
     _lock: File,
 }
 
 impl RecoverySocket {
-    /// Creates the socket with the mode 0600. If this process is root, it changes the owner to `owner`, so that the server can connect.
+    /// Creates the socket with the mode 0600. If this process is root, it changes the owner to
+    /// `owner`, so that the server can connect.
     fn bind(dir: &Path, lock: File, owner: u32) -> io::Result<RecoverySocket> {
         let path = dir.join(SOCKET);
-        // Remove a socket that a killed command may have left. If that fails, the bind below reports the error.
+        // Remove a socket that a killed command may have left. If that fails, the bind below
+        // reports the error.
         let _ = fs::remove_file(&path);
 
         let previous_umask = umask(Mode::from_raw_mode(0o177));
@@ -123,7 +128,8 @@ impl RecoverySocket {
         Ok(socket)
     }
 
-    /// Returns the message for a server that does not respond: `default_message`, unless the member is fenced. A fenced member stops at each start, so the usual advice to retry would not help.
+    /// Returns the message for a server that does not respond: `default_message`, unless the member
+    /// is fenced. A fenced member stops at each start, so the usual advice to retry would not help.
     fn explain(&self, default_message: &'static str) -> &'static str {
         if self.path.parent().is_some_and(is_fenced) { FENCED } else { default_message }
     }

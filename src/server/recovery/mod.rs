@@ -1,4 +1,5 @@
-//! Connects the command `mokv recover`, which forces a new cluster after the loss of a majority, with the running server of a data directory.
+//! Connects the command `mokv recover`, which forces a new cluster after the loss of a majority,
+//! with the running server of a data directory.
 //!
 //! ```text
 //!   command                          server
@@ -10,11 +11,16 @@
 //!                          <── the outcome
 //! ```
 //!
-//! The restart may wait for DNS or a disk, and the command gives up after some time. The restarted server executes the order only if the command is still waiting. Otherwise it would force a new cluster at a time that the operator has not chosen.
+//! The restart may wait for DNS or a disk, and the command gives up after some time. The restarted
+//! server executes the order only if the command is still waiting. Otherwise it would force a new
+//! cluster at a time that the operator has not chosen.
 //!
-//! The command is authorized by its access to the data directory. A recovery is not offered on any port, for two reasons. A member that has restarted without a leader cannot authenticate users. And any client of a partitioned member could fence the healthy majority.
+//! The command is authorized by its access to the data directory. A recovery is not offered on any
+//! port, for two reasons. A member that has restarted without a leader cannot authenticate users.
+//! And any client of a partitioned member could fence the healthy majority.
 //!
-//! The command creates the socket, not the server, so the data directory has no socket at other times. Many programs that copy directories fail on a socket.
+//! The command creates the socket, not the server, so the data directory has no socket at other
+//! times. Many programs that copy directories fail on a socket.
 
 mod command;
 mod protocol;

@@ -23,7 +23,8 @@ pub(super) enum RecoveryRequest {
     Plan,
     /// Asks the server to restart and then execute this recovery.
     Execute(RecoveryOrder),
-    /// Asks the restarted server for the result of the recovery. If this request does not arrive, the server cancels the recovery.
+    /// Asks the restarted server for the result of the recovery. If this request does not arrive,
+    /// the server cancels the recovery.
     Outcome,
 }
 
@@ -32,11 +33,13 @@ pub(super) enum RecoveryRequest {
 pub struct RecoveredCluster {
     /// The revision at which the new cluster begins.
     pub revision: u64,
-    /// True if the server runs with etcd's flags, so that each other member must be added with `member add`.
+    /// True if the server runs with etcd's flags, so that each other member must be added with
+    /// `member add`.
     pub is_managed: bool,
 }
 
-/// Calls `open` to bind or connect to the socket in `dir`. A Unix socket address holds only about 100 bytes, so a longer path is reached through `/proc/self/fd`.
+/// Calls `open` to bind or connect to the socket in `dir`. A Unix socket address holds only about
+/// 100 bytes, so a longer path is reached through `/proc/self/fd`.
 pub(super) fn at_socket<T>(dir: &Path, open: fn(&SocketAddr) -> io::Result<T>) -> io::Result<T> {
     if let Ok(addr) = SocketAddr::from_pathname(dir.join(SOCKET)) {
         return open(&addr);
@@ -49,7 +52,8 @@ pub(super) fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Res
     stream.write_all((serde_json::to_string(message)? + "\n").as_bytes())
 }
 
-/// Reads one message. Requests and responses alternate, so the buffered reader cannot consume a part of the next message.
+/// Reads one message. Requests and responses alternate, so the buffered reader cannot consume a
+/// part of the next message.
 pub(super) fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
     let mut line = String::new();
     if BufReader::new(stream.take(MAX_MESSAGE_BYTES)).read_line(&mut line)? == 0 {

@@ -1,4 +1,6 @@
-//! Implements `mokv recover --rejoin`, which prepares a fenced or stopped member to join the cluster that has replaced its own. It checks that this cluster has a leader, and then quarantines the member's old files.
+//! Implements `mokv recover --rejoin`, which prepares a fenced or stopped member to join the
+//! cluster that has replaced its own. It checks that this cluster has a leader, and then
+//! quarantines the member's old files.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -8,9 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::replica::lifecycle::startup::{self, DataDirFiles, RejoiningMember, MemberDir, StartSequence, find_member_dir};
+use crate::replica::lifecycle::startup::{
+    self, DataDirFiles, MemberDir, RejoiningMember, StartSequence, find_member_dir,
+};
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use crate::runtime::{self, IoBackend, AsyncTimer, private, wait};
+use crate::runtime::{self, AsyncTimer, IoBackend, private, wait};
 use crate::server::data_dir::{LOCK_FILE, StdFiles, lock_to_read};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::machine::random_u64;
@@ -19,15 +23,18 @@ use crate::server::retry::retry;
 use crate::server::settings::ServerSettings;
 use crate::types::{NodeId, ServerDescription};
 
-/// How long to wait for the lock of the data directory. A member runs for some seconds until it detects that it is fenced, and a supervisor may keep restarting it.
+/// How long to wait for the lock of the data directory. A member runs for some seconds until it
+/// detects that it is fenced, and a supervisor may keep restarting it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for a response from a member of the new cluster.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of `mokv recover --rejoin`, after which the next server in the directory joins the new cluster.
+/// The result of `mokv recover --rejoin`, after which the next server in the directory joins the
+/// new cluster.
 #[derive(Debug)]
 pub struct RejoinOutcome {
-    /// `host:port` of a member of the new cluster. `None` if an earlier run of the command has already found one.
+    /// `host:port` of a member of the new cluster. `None` if an earlier run of the command has
+    /// already found one.
     pub seed: Option<String>,
     /// The folder to which this run has moved the old files.
     pub quarantine: Option<PathBuf>,
@@ -35,10 +42,12 @@ pub struct RejoinOutcome {
     pub is_managed: bool,
 }
 
-/// Quarantines the files of a stopped member, if the cluster that has replaced its own has a leader.
+/// Quarantines the files of a stopped member, if the cluster that has replaced its own has a
+/// leader.
 ///
 /// # Errors
-/// When the member's server is running, no such cluster responds, or the directory cannot be written.
+/// When the member's server is running, no such cluster responds, or the directory cannot be
+/// written.
 pub fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<RejoinOutcome, ServeError> {
     let dir = &settings.data_dir;
     let mut files = StdFiles::new(settings);
@@ -59,19 +68,30 @@ pub fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<RejoinOutco
         return Ok(rejoined);
     }
 
-    // Take the owner from the lock file. The volume's directory often belongs to root, and only the files in it to the server's user.
+    // Take the owner from the lock file. The volume's directory often belongs to root, and only the
+    // files in it to the server's user.
     let owner = path.join(LOCK_FILE).metadata().or_else(|_| path.metadata())?;
     let quarantine = match former {
         Some(former) => former.move_to_quarantine(&mut files).map(Some),
         None => RejoiningMember::finish(&mut files).map(|()| None),
     };
-    let names = files.list(member_dir.relative_path())?.into_iter().filter(|name| startup::is_own_file(name));
+    let names = files
+        .list(member_dir.relative_path())?
+        .into_iter()
+        .filter(|name| startup::is_own_file(name));
     private::chown_like(&owner, names.map(|name| path.join(name)))?;
-    Ok(RejoinOutcome { quarantine: quarantine?.map(|quarantine| files.path(&quarantine)), ..rejoined })
+    Ok(RejoinOutcome {
+        quarantine: quarantine?.map(|quarantine| files.path(&quarantine)),
+        ..rejoined
+    })
 }
 
-/// Finds a member of the cluster that has replaced `former`'s and has a leader. Queries the seeds and the former peers, as a server would, but without listening on a port.
-fn find_successor(former: &RejoiningMember, settings: &ServerSettings) -> Result<ServerDescription, ServeError> {
+/// Finds a member of the cluster that has replaced `former`'s and has a leader. Queries the seeds
+/// and the former peers, as a server would, but without listening on a port.
+fn find_successor(
+    former: &RejoiningMember,
+    settings: &ServerSettings,
+) -> Result<ServerDescription, ServeError> {
     let peers = [&settings.member.start_join_addrs[..], &former.peers].concat();
     let (seeds, _) = names::resolve_seeds(&peers, &BTreeSet::new());
     let tls = settings.network.start_tls()?.peers;
@@ -117,7 +137,8 @@ fn find_successor(former: &RejoiningMember, settings: &ServerSettings) -> Result
     })?
 }
 
-/// The results of completed push-pull exchanges: each peer's address with its reply, or `None` after a failure.
+/// The results of completed push-pull exchanges: each peer's address with its reply, or `None`
+/// after a failure.
 #[derive(Default)]
 struct PushPullReplies(RefCell<Vec<(String, Option<Bytes>)>>);
 

@@ -1,4 +1,5 @@
-//! The server's side of `mokv recover`: a dedicated thread that connects to the command's socket and handles its requests.
+//! The server's side of `mokv recover`: a dedicated thread that connects to the command's socket
+//! and handles its requests.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
@@ -24,12 +25,15 @@ pub type SettingsReader = Box<dyn Fn() -> Result<ServerSettings, String> + Send>
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a recovery plan. A server cannot make one until it has loaded its data.
 const PLAN_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long a restarted server waits for `mokv recover` to confirm that it still wants the recovery.
+/// How long a restarted server waits for `mokv recover` to confirm that it still wants the
+/// recovery.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the only member of the new cluster may take to begin serving, once it has loaded its data.
+/// How long the only member of the new cluster may take to begin serving, once it has loaded its
+/// data.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts the thread that handles `mokv recover`. The caller must hold the lock of the data directory.
+/// Starts the thread that handles `mokv recover`. The caller must hold the lock of the data
+/// directory.
 pub(in crate::server) fn start_responder(
     settings: &ServerSettings,
     reread: SettingsReader,
@@ -39,7 +43,8 @@ pub(in crate::server) fn start_responder(
     thread::Builder::new().name("mokv-recover".to_owned()).spawn(move || responder.run()).map(drop)
 }
 
-/// Returns the recovery that this process has restarted to execute, but only if `mokv recover` is still waiting for it. The thread of [`start_responder`] must already be running.
+/// Returns the recovery that this process has restarted to execute, but only if `mokv recover` is
+/// still waiting for it. The thread of [`start_responder`] must already be running.
 pub(in crate::server) fn awaited_order(
     settings: &ServerSettings,
     shared: &SharedServerState,
@@ -71,7 +76,9 @@ impl RecoveryResponder {
             let is_refused =
                 matches!(served, Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused);
 
-            // Remove a stale socket, as a killed command leaves it. A live command refuses connections only between `bind` and `listen`, so two refused attempts in a row prove that it is gone.
+            // Remove a stale socket, as a killed command leaves it. A live command refuses
+            // connections only between `bind` and `listen`, so two refused attempts in a row prove
+            // that it is gone.
             if is_refused && was_refused {
                 let _ = fs::remove_file(&socket);
             }
@@ -84,7 +91,8 @@ impl RecoveryResponder {
     fn serve(&self) -> io::Result<()> {
         let stream = at_socket(&self.running.data_dir, UnixStream::connect_addr)?;
 
-        // Accept only root or the server's own user, because some volumes let every user create the socket.
+        // Accept only root or the server's own user, because some volumes let every user create the
+        // socket.
         let user = getsockopt(&stream, sockopt::PeerCredentials)?.uid();
         if user != 0 && user != rustix::process::geteuid().as_raw() {
             return Err(ErrorKind::PermissionDenied.into());
@@ -125,7 +133,9 @@ impl RecoveryResponder {
     fn check_order(&self) -> Result<(), String> {
         self.check_restart()?;
         if self.is_serving() {
-            return Err(RecoveryBlocker::HasLeader(self.running.member.node_name.clone()).to_string());
+            return Err(
+                RecoveryBlocker::HasLeader(self.running.member.node_name.clone()).to_string()
+            );
         }
         Ok(())
     }
@@ -137,7 +147,8 @@ impl RecoveryResponder {
         })
     }
 
-    /// Waits until the restarted server has executed or rejected the recovery and, after a successful one, accepts writes.
+    /// Waits until the restarted server has executed or rejected the recovery and, after a
+    /// successful one, accepts writes.
     fn outcome(&self) -> Result<RecoveredCluster, String> {
         self.shared.recovery.is_awaited.store(true, Ordering::Relaxed);
         while !self.shared.has_reached(ServerPhase::Running) {
@@ -146,9 +157,10 @@ impl RecoveryResponder {
 
         match self.shared.recovery.outcome.get() {
             Some(Ok(revision)) => retry(SERVING_TIMEOUT, || match self.is_serving() {
-                true => {
-                    Ok(RecoveredCluster { revision: revision.0, is_managed: self.running.member.is_managed })
-                }
+                true => Ok(RecoveredCluster {
+                    revision: revision.0,
+                    is_managed: self.running.member.is_managed,
+                }),
                 false => {
                     Err("the new cluster exists, but does not serve yet; see the server's log"
                         .to_owned())

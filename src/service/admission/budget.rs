@@ -1,8 +1,13 @@
-//! Shares a limited resource, such as memory, fairly among clients. Each IP address counts as one client.
+//! Shares a limited resource, such as memory, fairly among clients. Each IP address counts as one
+//! client.
 //!
-//! A client may take more only if it then holds no more than remains free. So the first client gets at most half of the budget, and the second at most half of the rest. A client that holds nothing may take whatever is free.
+//! A client may take more only if it then holds no more than remains free. So the first client gets
+//! at most half of the budget, and the second at most half of the rest. A client that holds nothing
+//! may take whatever is free.
 //!
-//! Behind a proxy or NAT, many programs share an address, and one of them can hold that address's half for a long time. So the following requests may exceed the half. None may take the whole budget, so other addresses are still admitted:
+//! Behind a proxy or NAT, many programs share an address, and one of them can hold that address's
+//! half for a long time. So the following requests may exceed the half. None may take the whole
+//! budget, so other addresses are still admitted:
 //!
 //! | request | its address may then hold |
 //! |---|---|
@@ -10,11 +15,18 @@
 //! | the same, as a claim that can wait. It leaves capacity for the largest claim of another address | 2/3 |
 //! | a lease renewal, so that writes cannot crowd it out | 7/8 |
 //!
-//! A *claim* is a request for an amount that may wait. Claims that do not fit wait in a fair queue. The client that holds least is served first, and within that client the connection that holds least. The claims of one connection keep their order.
+//! A *claim* is a request for an amount that may wait. Claims that do not fit wait in a fair queue.
+//! The client that holds least is served first, and within that client the connection that holds
+//! least. The claims of one connection keep their order.
 //!
-//! Executors can [share](FairBudget::shared) a budget. Each executor has its own accounts and queue, and may use what the other executors leave free. So a client on one executor gets as much as it would on a server with a single executor.
+//! Executors can [share](FairBudget::shared) a budget. Each executor has its own accounts and
+//! queue, and may use what the other executors leave free. So a client on one executor gets as much
+//! as it would on a server with a single executor.
 //!
-//! Requests, transaction keys, events and responses have separate budgets, which a call acquires in that order. With a single budget, requests could use all of it, and their calls would wait forever for response memory. The transport owns the budget for requests, because only the transport can withhold a client's flow-control window.
+//! Requests, transaction keys, events and responses have separate budgets, which a call acquires in
+//! that order. With a single budget, requests could use all of it, and their calls would wait
+//! forever for response memory. The transport owns the budget for requests, because only the
+//! transport can withhold a client's flow-control window.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,35 +35,42 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// An executor reports its use of a shared budget in steps of this size, so most calls touch no shared
-/// counter.
+/// An executor reports its use of a shared budget in steps of this size, so most calls touch no
+/// shared counter.
 const REPORTED_STEP: usize = 64 << 10;
 /// A connection counts as holding little while it holds at most `capacity / LITTLE_PARTS`.
 const SMALL_HOLDING_DIVISOR: usize = 32;
-/// For a connection that holds little, its client may hold up to this multiple of the free amount (3/4 of the budget).
+/// For a connection that holds little, its client may hold up to this multiple of the free amount
+/// (3/4 of the budget).
 const SMALL_HOLDING_FACTOR: usize = 3;
-/// For a lease renewal, a client may hold up to this multiple of the free amount (7/8 of the budget).
+/// For a lease renewal, a client may hold up to this multiple of the free amount (7/8 of the
+/// budget).
 const RENEWAL_FACTOR: usize = 7;
 
-/// A limited resource (bytes, keys or jobs) that clients share fairly. Clones refer to the same budget.
+/// A limited resource (bytes, keys or jobs) that clients share fairly. Clones refer to the same
+/// budget.
 #[derive(Clone)]
 pub struct FairBudget {
     accounts: Rc<RefCell<BudgetAccounts>>,
     connection: u64,
 }
 
-/// An amount that a client holds of a budget, or is queued for. Dropping the permit returns the amount, or leaves the queue.
+/// An amount that a client holds of a budget, or is queued for. Dropping the permit returns the
+/// amount, or leaves the queue.
 pub struct BudgetPermit {
     accounts: Rc<RefCell<BudgetAccounts>>,
     holder: PermitHolder,
     amount: usize,
-    /// The number of the permit's claim, if it had to queue. The permit holds `amount` once that claim has left the queue.
+    /// The number of the permit's claim, if it had to queue. The permit holds `amount` once that
+    /// claim has left the queue.
     claim: Option<u64>,
-    /// The amount that was temporarily returned to the budget. [`resume`](BudgetPermit::resume) acquires it again.
+    /// The amount that was temporarily returned to the budget. [`resume`](BudgetPermit::resume)
+    /// acquires it again.
     suspended: usize,
 }
 
-/// The kind of request by which a permit grows. It decides how far a client may exceed its fair share.
+/// The kind of request by which a permit grows. It decides how far a client may exceed its fair
+/// share.
 #[derive(Clone, Copy)]
 enum PermitGrowth {
     /// A request that can wait in the queue, and may be large.
@@ -69,7 +88,8 @@ struct PermitHolder {
     client: IpAddr,
 }
 
-/// The sort key of a connection with waiting claims, among the connections of its client. The smallest is served first.
+/// The sort key of a connection with waiting claims, among the connections of its client. The
+/// smallest is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueuePosition {
     /// The amount that the connection holds.
@@ -96,7 +116,8 @@ struct BudgetAccounts {
     held_by_connection: BTreeMap<PermitHolder, usize>,
     /// The waiting claims of each connection, by number. No queue is empty.
     queues: BTreeMap<PermitHolder, BTreeMap<u64, BudgetClaim>>,
-    /// The connections that have waiting claims, sorted for each client. With this index, a grant need not visit the thousands of connections of a proxy.
+    /// The connections that have waiting claims, sorted for each client. With this index, a grant
+    /// need not visit the thousands of connections of a proxy.
     positions: BTreeMap<IpAddr, BTreeSet<QueuePosition>>,
     last_claim_number: u64,
 }
@@ -114,23 +135,31 @@ impl FairBudget {
         FairBudget::shared(capacity, capacity, Arc::default())
     }
 
-    /// Creates one executor's view of a budget that all executors share. `total_used` counts their total use.
+    /// Creates one executor's view of a budget that all executors share. `total_used` counts their
+    /// total use.
     ///
     /// This executor can always use `own_capacity`, even if the total then exceeds `capacity`.
     #[must_use]
-    pub fn shared(capacity: usize, own_capacity: usize, total_used: Arc<AtomicUsize>) -> FairBudget {
+    pub fn shared(
+        capacity: usize,
+        own_capacity: usize,
+        total_used: Arc<AtomicUsize>,
+    ) -> FairBudget {
         let own_capacity = own_capacity.min(capacity);
-        let accounts = BudgetAccounts { capacity, own_capacity, total_used, ..BudgetAccounts::default() };
+        let accounts =
+            BudgetAccounts { capacity, own_capacity, total_used, ..BudgetAccounts::default() };
         FairBudget { accounts: Rc::new(RefCell::new(accounts)), connection: 0 }
     }
 
-    /// Returns a handle to the same budget whose permits are charged to `connection`. The connections of a client must have different numbers.
+    /// Returns a handle to the same budget whose permits are charged to `connection`. The
+    /// connections of a client must have different numbers.
     #[must_use]
     pub fn for_connection(&self, connection: u64) -> FairBudget {
         FairBudget { accounts: Rc::clone(&self.accounts), connection }
     }
 
-    /// Returns the capacity that is available to this executor, after subtracting what the other executors use.
+    /// Returns the capacity that is available to this executor, after subtracting what the other
+    /// executors use.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.accounts.borrow().current_capacity()
@@ -140,7 +169,13 @@ impl FairBudget {
     #[must_use]
     pub fn permit(&self, client: IpAddr) -> BudgetPermit {
         let holder = PermitHolder { connection: self.connection, client };
-        BudgetPermit { accounts: Rc::clone(&self.accounts), holder, amount: 0, claim: None, suspended: 0 }
+        BudgetPermit {
+            accounts: Rc::clone(&self.accounts),
+            holder,
+            amount: 0,
+            claim: None,
+            suspended: 0,
+        }
     }
 
     /// Returns the amount that all clients hold.
@@ -177,7 +212,8 @@ impl BudgetPermit {
         self.resize_for(false, amount)
     }
 
-    /// Like [`resize`](BudgetPermit::resize), but allows the client a larger share if `is_renewal` is true.
+    /// Like [`resize`](BudgetPermit::resize), but allows the client a larger share if `is_renewal`
+    /// is true.
     #[must_use]
     pub fn resize_for(&mut self, is_renewal: bool, amount: usize) -> bool {
         let growth = if is_renewal { PermitGrowth::Renewal } else { PermitGrowth::Immediate };
@@ -189,16 +225,22 @@ impl BudgetPermit {
         fits
     }
 
-    /// Takes `amount` if it fits and no other claim is waiting. Returns false if the caller must queue.
+    /// Takes `amount` if it fits and no other claim is waiting. Returns false if the caller must
+    /// queue.
     ///
-    /// A permit that already holds an amount was admitted before, so it changes to `amount` without waiting again.
+    /// A permit that already holds an amount was admitted before, so it changes to `amount` without
+    /// waiting again.
     #[must_use]
     pub fn try_acquire(&mut self, amount: usize) -> bool {
         let accounts = self.accounts.borrow();
         let is_granted = match self.amount {
             0 => {
                 accounts.queues.is_empty()
-                    && accounts.admits(self.holder, accounts.clamp_claim(amount), PermitGrowth::Claim)
+                    && accounts.admits(
+                        self.holder,
+                        accounts.clamp_claim(amount),
+                        PermitGrowth::Claim,
+                    )
             }
             _ => !self.is_waiting(),
         };
@@ -210,9 +252,11 @@ impl BudgetPermit {
         is_granted
     }
 
-    /// Queues a claim after [`try_acquire`](BudgetPermit::try_acquire) has failed. Does nothing if this permit already has a claim.
+    /// Queues a claim after [`try_acquire`](BudgetPermit::try_acquire) has failed. Does nothing if
+    /// this permit already has a claim.
     ///
-    /// `on_grant` is called once the permit holds the amount. The callback must not use the budget, which is borrowed while it runs.
+    /// `on_grant` is called once the permit holds the amount. The callback must not use the budget,
+    /// which is borrowed while it runs.
     pub fn enqueue(&mut self, amount: usize, on_grant: impl FnOnce() + 'static) {
         if self.claim.is_some() {
             return;
@@ -224,12 +268,17 @@ impl BudgetPermit {
         self.claim = Some(accounts.last_claim_number);
         let claim = BudgetClaim { amount: self.amount, on_grant: Box::new(on_grant) };
         accounts.change(self.holder, |accounts| {
-            accounts.queues.entry(self.holder).or_default().insert(accounts.last_claim_number, claim);
+            accounts
+                .queues
+                .entry(self.holder)
+                .or_default()
+                .insert(accounts.last_claim_number, claim);
         });
         accounts.grant();
     }
 
-    /// Sets the held amount even if it exceeds the budget. Use this for memory that is already allocated.
+    /// Sets the held amount even if it exceeds the budget. Use this for memory that is already
+    /// allocated.
     pub fn charge(&mut self, amount: usize) {
         let amount = self.accounts.borrow().clamp_claim(amount);
         self.set(amount);
@@ -268,7 +317,8 @@ impl BudgetPermit {
         })
     }
 
-    /// Sets the held amount, withdraws this permit's claim if it is still queued, and grants the claims that now fit.
+    /// Sets the held amount, withdraws this permit's claim if it is still queued, and grants the
+    /// claims that now fit.
     fn set(&mut self, amount: usize) {
         if amount == self.amount && self.claim.is_none() {
             return;
@@ -303,7 +353,9 @@ impl BudgetAccounts {
     }
 
     fn current_capacity(&self) -> usize {
-        // Only a release on this executor can wake a waiting claim. If this executor holds nothing, no release will come, so it must ignore the other executors or the claim would wait forever.
+        // Only a release on this executor can wake a waiting claim. If this executor holds nothing,
+        // no release will come, so it must ignore the other executors or the claim would wait
+        // forever.
         if self.used == 0 {
             return self.capacity;
         }
@@ -311,12 +363,14 @@ impl BudgetAccounts {
         self.capacity.saturating_sub(others).max(self.own_capacity)
     }
 
-    /// Limits `amount` to a third of the budget. A client can then hold one oversized claim at a time, and its smaller claims still fit beside it.
+    /// Limits `amount` to a third of the budget. A client can then hold one oversized claim at a
+    /// time, and its smaller claims still fit beside it.
     fn clamp_claim(&self, amount: usize) -> usize {
         amount.min(self.capacity.div_ceil(3))
     }
 
-    /// Returns whether the fairness rules of this module allow `holder` to take `more` in addition to what it holds.
+    /// Returns whether the fairness rules of this module allow `holder` to take `more` in addition
+    /// to what it holds.
     fn admits(&self, holder: PermitHolder, more: usize, growth: PermitGrowth) -> bool {
         let Some(left) = self.current_capacity().checked_sub(self.used + more) else {
             return false;
@@ -326,25 +380,37 @@ impl BudgetAccounts {
             return true;
         }
 
-        // The client would exceed its half of the budget, which only the exceptions for shared addresses and renewals allow.
+        // The client would exceed its half of the budget, which only the exceptions for shared
+        // addresses and renewals allow.
         let own = self.held_by_connection(holder);
-        let holds_little = own < held && (own == 0 || own + more <= self.capacity / SMALL_HOLDING_DIVISOR);
+        let holds_little =
+            own < held && (own == 0 || own + more <= self.capacity / SMALL_HOLDING_DIVISOR);
         match growth {
             PermitGrowth::Claim => holds_little && left >= self.clamp_claim(usize::MAX),
-            PermitGrowth::Immediate => holds_little && held + more <= left.saturating_mul(SMALL_HOLDING_FACTOR),
+            PermitGrowth::Immediate => {
+                holds_little && held + more <= left.saturating_mul(SMALL_HOLDING_FACTOR)
+            }
             PermitGrowth::Renewal => held + more <= left.saturating_mul(RENEWAL_FACTOR),
         }
     }
 
-    /// Runs `change`, which modifies the balance or the queue of `holder`, and then updates the position of `holder` in the fair queue.
-    fn change<T>(&mut self, holder: PermitHolder, change: impl FnOnce(&mut BudgetAccounts) -> T) -> T {
+    /// Runs `change`, which modifies the balance or the queue of `holder`, and then updates the
+    /// position of `holder` in the fair queue.
+    fn change<T>(
+        &mut self,
+        holder: PermitHolder,
+        change: impl FnOnce(&mut BudgetAccounts) -> T,
+    ) -> T {
         let before = self.position_of(holder);
         let result = change(self);
         let after = self.position_of(holder);
 
         if before != after {
             let positions = self.positions.entry(holder.client).or_default();
-            assert!(before.is_none_or(|position| positions.remove(&position)), "each queue has its turn");
+            assert!(
+                before.is_none_or(|position| positions.remove(&position)),
+                "each queue has its turn"
+            );
             positions.extend(after);
             if positions.is_empty() {
                 self.positions.remove(&holder.client);
@@ -355,12 +421,21 @@ impl BudgetAccounts {
 
     fn position_of(&self, holder: PermitHolder) -> Option<QueuePosition> {
         let (number, claim) = self.queues.get(&holder)?.first_key_value()?;
-        Some(QueuePosition { held: self.held_by_connection(holder), number: *number, amount: claim.amount, holder })
+        Some(QueuePosition {
+            held: self.held_by_connection(holder),
+            number: *number,
+            amount: claim.amount,
+            holder,
+        })
     }
 
-    /// Changes one permit's amount from `before` to `after`, in the totals of its connection, its client and the budget.
+    /// Changes one permit's amount from `before` to `after`, in the totals of its connection, its
+    /// client and the budget.
     fn update_balances(&mut self, holder: PermitHolder, before: usize, after: usize) {
-        debug_assert!(before <= self.held_by_connection(holder), "a connection returns only what it holds");
+        debug_assert!(
+            before <= self.held_by_connection(holder),
+            "a connection returns only what it holds"
+        );
         replace_part(&mut self.held_by_client, holder.client, before, after);
         replace_part(&mut self.held_by_connection, holder, before, after);
 
@@ -395,7 +470,8 @@ impl BudgetAccounts {
 
     /// Returns the claim to grant next, if it fits.
     ///
-    /// While a client that holds nothing is waiting, clients that already hold some of the budget get no more. Otherwise their many small claims could starve its large one.
+    /// While a client that holds nothing is waiting, clients that already hold some of the budget
+    /// get no more. Otherwise their many small claims could starve its large one.
     fn next_to_grant(&self) -> Option<QueuePosition> {
         let heads = self.positions.iter().filter_map(|(client, positions)| {
             let position = positions.first()?;
@@ -408,7 +484,8 @@ impl BudgetAccounts {
     }
 }
 
-/// Subtracts `before` from the sum of `key` and adds `after`. Removes the entry if the sum becomes zero.
+/// Subtracts `before` from the sum of `key` and adds `after`. Removes the entry if the sum becomes
+/// zero.
 fn replace_part<K: Ord>(sums: &mut BTreeMap<K, usize>, key: K, before: usize, after: usize) {
     match sums.get(&key).unwrap_or(&0) - before + after {
         0 => sums.remove(&key),
@@ -448,12 +525,15 @@ mod tests {
     #[test]
     fn an_executor_uses_what_the_others_leave_and_always_its_own_part() {
         let total_used = Arc::<AtomicUsize>::default();
-        let budget = || FairBudget::shared(64 * REPORTED_STEP, 8 * REPORTED_STEP, total_used.clone());
+        let budget =
+            || FairBudget::shared(64 * REPORTED_STEP, 8 * REPORTED_STEP, total_used.clone());
         let mut permits = [(); 5].map(|()| budget().permit(client(1)));
-        let most =
-            |permit: &mut BudgetPermit| (1..).take_while(|n| permit.resize(n * REPORTED_STEP)).count();
+        let most = |permit: &mut BudgetPermit| {
+            (1..).take_while(|n| permit.resize(n * REPORTED_STEP)).count()
+        };
         assert_eq!(permits.each_mut().map(most), [32, 16, 8, 4, 4]);
-        // An executor that holds nothing admits the claim, because a release on another executor could not wake it.
+        // An executor that holds nothing admits the claim, because a release on another executor
+        // could not wake it.
         assert!(!claim(&budget(), 1, 20 * REPORTED_STEP).is_waiting());
         drop(permits);
         assert_eq!(total_used.load(Ordering::Relaxed), 0);

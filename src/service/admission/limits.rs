@@ -1,6 +1,9 @@
-//! Defines every limit that the server imposes on clients. `docs/reference/limits.md` explains those that users can set or must act on.
+//! Defines every limit that the server imposes on clients. `docs/reference/limits.md` explains
+//! those that users can set or must act on.
 //!
-//! Most limits are memory budgets. Without them, a burst of large requests or a client that reads nothing would use up the memory that the keys need. Each budget is a share of the memory limit. It has a ceiling, and a floor so that a small server still accepts a large request:
+//! Most limits are memory budgets. Without them, a burst of large requests or a client that reads
+//! nothing would use up the memory that the keys need. Each budget is a share of the memory limit.
+//! It has a ceiling, and a floor so that a small server still accepts a large request:
 //!
 //! | budget | share | range | when it is exhausted |
 //! |---|---|---|---|
@@ -14,28 +17,33 @@
 //! | encoded copies of grouped writes that wait for admission | 1/128 | 1 to 64 MiB | further writes wait one by one |
 //! | compacted history that watchers still read | 1/16; 1/64 while memory is low | | a watch ends as compacted |
 //!
-//! An open call counts as 2 KiB, and a request that waits for admission as up to 64 KiB more. Events count
-//! until the client has read them. In gRPC, their values of 4 KiB or more do not count, because the response
-//! shares them with the store. The executors share the limits for connections, requests and open calls, so
-//! more cores lower none of them.
+//! An open call counts as 2 KiB, and a request that waits for admission as up to 64 KiB more.
+//! Events count until the client has read them. In gRPC, their values of 4 KiB or more do not
+//! count, because the response shares them with the store. The executors share the limits for
+//! connections, requests and open calls, so more cores lower none of them.
 //!
-//! The size limits of keys and values, and the upper bounds of transactions, are part of the log format, so `types` and `store` define them.
+//! The size limits of keys and values, and the upper bounds of transactions, are part of the log
+//! format, so `types` and `store` define them.
 
 use crate::store::TxnLimits;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
-/// The server allows one connection for each this many bytes of its memory limit. An idle TLS connection needs less.
+/// The server allows one connection for each this many bytes of its memory limit. An idle TLS
+/// connection needs less.
 const CONNECTION_BYTES: usize = 56 * KIB;
 
-/// The limits that a server imposes on its clients. Each budget is shared fairly among them: see [`FairBudget`](crate::service::FairBudget).
+/// The limits that a server imposes on its clients. Each budget is shared fairly among them: see
+/// [`FairBudget`](crate::service::FairBudget).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientLimits {
-    /// The maximum number of open connections. At the limit, a new connection replaces an unfinished handshake, a connection of the client that has the most, or an idle connection.
+    /// The maximum number of open connections. At the limit, a new connection replaces an
+    /// unfinished handshake, a connection of the client that has the most, or an idle connection.
     pub max_connections: usize,
     /// The time after which a connection counts as idle.
     pub min_idle_ms: u64,
-    /// The maximum number of open calls on one connection. The client's library queues any further calls. Some libraries open one call for each watch.
+    /// The maximum number of open calls on one connection. The client's library queues any further
+    /// calls. Some libraries open one call for each watch.
     pub max_streams: u32,
     /// The maximum number of open gRPC health watches. Each one needs a timer.
     pub health_watches: usize,
@@ -47,61 +55,85 @@ pub struct ClientLimits {
     pub bcrypt_cost: u32,
     /// The lifetime of a token, counted from its issue or its last use.
     pub token_ttl_ms: u64,
-    /// The memory budget for the state of key watches. A new watch that would exceed it is rejected.
+    /// The memory budget for the state of key watches. A new watch that would exceed it is
+    /// rejected.
     pub watcher_bytes: usize,
-    /// The memory budget for watch events that clients have not read yet. A stream waits while it is exhausted. This is also the size of the largest message of a JSON stream that is sent as one chunk.
+    /// The memory budget for watch events that clients have not read yet. A stream waits while it
+    /// is exhausted. This is also the size of the largest message of a JSON stream that is sent as
+    /// one chunk.
     pub event_bytes: usize,
-    /// Each worker's memory budget for the events and large values that it sends itself. Responses beyond this budget are sent by the service instead.
+    /// Each worker's memory budget for the events and large values that it sends itself. Responses
+    /// beyond this budget are sent by the service instead.
     pub shard_bytes: usize,
-    /// The service looks up as many as this number of gets for one shard itself, because waking the shard's worker would cost more.
+    /// The service looks up as many as this number of gets for one shard itself, because waking the
+    /// shard's worker would cost more.
     pub small_group_gets: usize,
     /// The maximum total size of the encoded commands in write groups that wait for admission.
     pub waiting_group_bytes: usize,
-    /// The maximum size of the compacted history that is kept for watchers that have not read it yet.
+    /// The maximum size of the compacted history that is kept for watchers that have not read it
+    /// yet.
     pub watched_history_bytes: usize,
     /// The interval between the progress notifications of an idle watch.
     pub progress_interval_ms: u64,
-    /// The minimum time without a leader before calls with etcd's `hasleader` option fail. A normal election takes less.
+    /// The minimum time without a leader before calls with etcd's `hasleader` option fail. A normal
+    /// election takes less.
     pub max_leaderless_ms: u64,
-    /// The HTTP/2 window of a stream after the server has reduced it: the bytes that a client may send of a request that is not admitted yet. The windows of 1024 calls fit into one client's half of `buffer_bytes`.
+    /// The HTTP/2 window of a stream after the server has reduced it: the bytes that a client may
+    /// send of a request that is not admitted yet. The windows of 1024 calls fit into one client's
+    /// half of `buffer_bytes`.
     pub stream_window_bytes: u32,
-    /// The HTTP/2 window of a connection: the bytes that may be in flight on it. A busy pipeline may send as many bytes ahead of admission.
+    /// The HTTP/2 window of a connection: the bytes that may be in flight on it. A busy pipeline
+    /// may send as many bytes ahead of admission.
     pub connection_window_bytes: u32,
-    /// The budget for the bytes that busy pipelines send ahead of admission. Once it is exhausted, each large message takes an extra round trip.
+    /// The budget for the bytes that busy pipelines send ahead of admission. Once it is exhausted,
+    /// each large message takes an extra round trip.
     pub window_bytes: usize,
-    /// The server's memory limit. If waiting requests stall a proxy's connection, they may be admitted with up to half of the free memory.
+    /// The server's memory limit. If waiting requests stall a proxy's connection, they may be
+    /// admitted with up to half of the free memory.
     pub memory_bytes: usize,
     /// The server pings an HTTP/2 client after receiving nothing from it for this long.
     pub keepalive_interval_ms: u64,
     /// The time within which a client must respond to a keepalive ping.
     pub keepalive_timeout_ms: u64,
 
-    /// The memory budget for requests, held from a request's first byte until its response. A request waits while it is exhausted.
+    /// The memory budget for requests, held from a request's first byte until its response. A
+    /// request waits while it is exhausted.
     pub request_bytes: usize,
-    /// The part of `request_bytes` that each executor can always use, whatever the other executors hold.
+    /// The part of `request_bytes` that each executor can always use, whatever the other executors
+    /// hold.
     pub own_request_bytes: usize,
-    /// Requests up to this size skip admission, so that deletes and reads do not queue behind large puts.
+    /// Requests up to this size skip admission, so that deletes and reads do not queue behind large
+    /// puts.
     pub small_request_bytes: usize,
-    /// The memory budget for responses that clients have not read yet. A call waits while it is exhausted.
+    /// The memory budget for responses that clients have not read yet. A call waits while it is
+    /// exhausted.
     ///
-    /// The response to an executed write cannot wait. It is dropped with the error `UNSENT` if its client already holds twice this budget.
+    /// The response to an executed write cannot wait. It is dropped with the error `UNSENT` if its
+    /// client already holds twice this budget.
     pub response_bytes: usize,
     /// Responses up to this size skip admission.
     pub small_response_bytes: usize,
-    /// The memory budget for open calls, waiting requests and small unread responses. Waiting would not free that memory, so a call beyond this budget is rejected.
+    /// The memory budget for open calls, waiting requests and small unread responses. Waiting would
+    /// not free that memory, so a call beyond this budget is rejected.
     pub buffer_bytes: usize,
-    /// The part of `buffer_bytes` that each executor can always use, whatever the other executors hold.
+    /// The part of `buffer_bytes` that each executor can always use, whatever the other executors
+    /// hold.
     pub own_buffer_bytes: usize,
     /// The limits of one transaction. The maximum size of any request is derived from them.
     pub txn: TxnLimits,
-    /// The budget for the keys that in-flight write transactions may visit. It bounds the delay of the writes behind them in the log.
+    /// The budget for the keys that in-flight write transactions may visit. It bounds the delay of
+    /// the writes behind them in the log.
     ///
-    /// A transaction is charged an estimate of the keys that it reads. The estimate stops at 4,096 keys. A larger transaction is charged a third of this budget, which is also the maximum charge. One client gets half of the budget, and applying that many keys takes about 6 ms.
+    /// A transaction is charged an estimate of the keys that it reads. The estimate stops at 4,096
+    /// keys. A larger transaction is charged a third of this budget, which is also the maximum
+    /// charge. One client gets half of the budget, and applying that many keys takes about 6 ms.
     pub txn_keys: usize,
-    /// Transactions that visit up to this many keys skip admission. The transactions of Kubernetes read one key.
+    /// Transactions that visit up to this many keys skip admission. The transactions of Kubernetes
+    /// read one key.
     pub small_txn_keys: usize,
 
-    /// The maximum number of keys that a read visits in one time slice. That takes a fraction of a millisecond.
+    /// The maximum number of keys that a read visits in one time slice. That takes a fraction of a
+    /// millisecond.
     pub keys_per_slice: usize,
     /// The payload size of one chunk of a streamed or large response.
     pub chunk_bytes: usize,
@@ -112,11 +144,14 @@ pub struct ClientLimits {
     pub max_receiving_ms: u64,
     /// The maximum time for which a client may read nothing from its socket.
     pub max_unread_ms: u64,
-    /// The maximum time for which a client may read nothing of one response. It is long, because a slow client must consume a part of its flow-control window before the server sees progress.
+    /// The maximum time for which a client may read nothing of one response. It is long, because a
+    /// slow client must consume a part of its flow-control window before the server sees progress.
     pub max_unread_stream_ms: u64,
-    /// The maximum time for which a client may leave a response unread while other calls need the memory that it holds.
+    /// The maximum time for which a client may leave a response unread while other calls need the
+    /// memory that it holds.
     pub max_unread_contended_ms: u64,
-    /// The interval at which a connection checks its timeouts for receiving and for unread data. The keepalive times have this resolution too.
+    /// The interval at which a connection checks its timeouts for receiving and for unread data.
+    /// The keepalive times have this resolution too.
     pub tick_ms: u64,
     /// The time that open calls have to finish after a shutdown begins.
     pub drain_ms: u64,
@@ -127,7 +162,8 @@ pub struct ClientLimits {
     pub slow_store_ms: u64,
     /// Enables the audit log, which records each write, administrative call and rejection.
     pub audit_enabled: bool,
-    /// If true, a store that has never had a key rejects calls that use keys until access control is enabled.
+    /// If true, a store that has never had a key rejects calls that use keys until access control
+    /// is enabled.
     pub await_auth: bool,
 }
 
@@ -140,9 +176,11 @@ impl ClientLimits {
     pub const HANDSHAKE_MS: u64 = 10_000;
     /// The number of connections that each executor accepts, however low the memory limit is.
     pub const MIN_CONNECTIONS: usize = 4096;
-    /// The maximum number of messages in one [`CallInput::Messages`](crate::service::CallInput::Messages).
+    /// The maximum number of messages in one
+    /// [`CallInput::Messages`](crate::service::CallInput::Messages).
     pub const MAX_BATCHED_MESSAGES: usize = crate::types::MAX_RENEWALS;
-    /// Pipeline messages up to this size skip admission, so that a pipeline's reads do not queue behind large puts.
+    /// Pipeline messages up to this size skip admission, so that a pipeline's reads do not queue
+    /// behind large puts.
     pub const SMALL_PIPELINE_BYTES: usize = 64 * KIB;
     /// The minimum interval of progress notifications, as in etcd.
     pub const MIN_PROGRESS_INTERVAL_MS: u64 = 100;
@@ -150,31 +188,37 @@ impl ClientLimits {
     pub const MIN_TTL_S: i64 = crate::types::Lease::MIN_TTL_S;
     /// The longest time to live of a lease, in seconds, as in etcd.
     pub const MAX_TTL_S: i64 = crate::types::Lease::MAX_TTL_S;
-    /// The maximum number of leases. It is limited because a snapshot copies all leases without yielding.
+    /// The maximum number of leases. It is limited because a snapshot copies all leases without
+    /// yielding.
     pub const MAX_LEASES: usize = crate::types::Lease::MAX_COUNT;
     /// The maximum memory for listing the keys of one lease. They must fit into a single response.
     pub const MAX_LISTED_BYTES: usize = 32 * MIB;
 
-    /// Returns the maximum number of open calls in one pipeline: an eighth of the streams that a connection may have.
+    /// Returns the maximum number of open calls in one pipeline: an eighth of the streams that a
+    /// connection may have.
     #[must_use]
     pub fn max_pipeline_calls(&self) -> usize {
         self.max_streams.div_ceil(8) as usize
     }
 
-    /// Returns the maximum size of the result of a read in a pipeline. A read-only transaction may return more than a range: as much as a transaction with writes.
+    /// Returns the maximum size of the result of a read in a pipeline. A read-only transaction may
+    /// return more than a range: as much as a transaction with writes.
     #[must_use]
     pub fn max_pipelined_result_bytes(&self, is_range: bool) -> usize {
         self.txn.message_bytes() + if is_range { 0 } else { crate::store::TxnCost::MAX.bytes }
     }
 
-    /// Returns the maximum size of the events that a worker sends in one watch response. Such a response never needs etcd's fragmentation. A worker can always queue this many bytes for one stream.
+    /// Returns the maximum size of the events that a worker sends in one watch response. Such a
+    /// response never needs etcd's fragmentation. A worker can always queue this many bytes for one
+    /// stream.
     pub(in crate::service) fn max_relayed_bytes(&self) -> usize {
         self.txn.bytes.min(8 * self.chunk_bytes)
     }
 
     /// Derives the limits from a server's memory limit.
     ///
-    /// All calls of a client may arrive at one executor, so no per-client limit is divided by the number of executors.
+    /// All calls of a client may arrive at one executor, so no per-client limit is divided by the
+    /// number of executors.
     #[must_use]
     pub fn new(memory_bytes: usize, executors: usize) -> ClientLimits {
         let buffer_part = |parts: usize| (memory_bytes / 8 / parts).clamp(16 * MIB, 512 * MIB);
@@ -249,7 +293,8 @@ mod tests {
             for executors in 2..=256 {
                 let many = ClientLimits::new(memory_bytes, executors);
                 assert!(many.max_connections >= one.max_connections.max(4096 * executors));
-                // `shard_bytes` may shrink without limiting clients, because the first executor sends whatever exceeds it.
+                // `shard_bytes` may shrink without limiting clients, because the first executor
+                // sends whatever exceeds it.
                 let ClientLimits { max_connections, shard_bytes, .. } = many;
                 let ClientLimits { own_request_bytes, own_buffer_bytes, .. } = many;
                 let own = ClientLimits { own_request_bytes, own_buffer_bytes, ..one };
@@ -268,7 +313,8 @@ mod tests {
             [budgets, [streams, window, it.max_connections, it.buffer_bytes]].concat()
         };
         for memory_bytes in (1..2000).map(|steps| steps * 16 * MIB) {
-            let [less, more] = [0, 16 * MIB].map(|it| scaled(ClientLimits::new(memory_bytes + it, 8)));
+            let [less, more] =
+                [0, 16 * MIB].map(|it| scaled(ClientLimits::new(memory_bytes + it, 8)));
             assert!(less.iter().zip(&more).all(|(less, more)| less <= more), "{less:?} {more:?}");
         }
         assert_eq!(ClientLimits::new(2048 * MIB, 8).max_streams, 8192);

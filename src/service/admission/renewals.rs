@@ -1,14 +1,28 @@
 //! Delays the lease renewals of quiet clients briefly, so that many renewals share one commit.
 //!
-//! Each commit costs every member messages and a disk flush, and a fleet of clients renews its leases one at a time. Most of these clients do not need a prompt response. So a *deferrable* renewal waits on the member that received it. It is proposed when another write enters that member's queue, or [`BATCH_INTERVAL_MS`] after the previous batch of deferred renewals. At a low rate it is therefore proposed at once.
+//! Each commit costs every member messages and a disk flush, and a fleet of clients renews its
+//! leases one at a time. Most of these clients do not need a prompt response. So a *deferrable*
+//! renewal waits on the member that received it. It is proposed when another write enters that
+//! member's queue, or [`BATCH_INTERVAL_MS`] after the previous batch of deferred renewals. At a low
+//! rate it is therefore proposed at once.
 //!
-//! Some renewals are never deferred: a stream's first renewal, a renewal on `/kv/`, and the renewal of a lease that has about a second left. The leader does not delay forwarded renewals either.
+//! Some renewals are never deferred: a stream's first renewal, a renewal on `/kv/`, and the renewal
+//! of a lease that has about a second left. The leader does not delay forwarded renewals either.
 //!
-//! A client thread that renews many leases and awaits each response would slow down to ten renewals per second, and its leases would expire. It may use any number of streams and connections, so only its address distinguishes it from a fleet. A renewal is therefore deferrable only if its address is *quiet*, which means that it has had no renewal response for a while. Clients behind one proxy do not benefit from batching.
+//! A client thread that renews many leases and awaits each response would slow down to ten renewals
+//! per second, and its leases would expire. It may use any number of streams and connections, so
+//! only its address distinguishes it from a fleet. A renewal is therefore deferrable only if its
+//! address is *quiet*, which means that it has had no renewal response for a while. Clients behind
+//! one proxy do not benefit from batching.
 //!
-//! That quiet period is 400 ms in a cluster of three. A thread that rotates through five or more addresses finds each of them quiet again, and can be delayed at every renewal. With a longer period, fleets with short TTLs would no longer share commits.
+//! That quiet period is 400 ms in a cluster of three. A thread that rotates through five or more
+//! addresses finds each of them quiet again, and can be delayed at every renewal. With a longer
+//! period, fleets with short TTLs would no longer share commits.
 //!
-//! Once proposed, a renewal overtakes the queued writes, and is accepted even while the memory or the queue is full. Writes in flight delay it by about 100 ms on each hop. A member responds only after applying the renewal, so a member that lags by more than a lease's TTL cannot keep that lease alive.
+//! Once proposed, a renewal overtakes the queued writes, and is accepted even while the memory or
+//! the queue is full. Writes in flight delay it by about 100 ms on each hop. A member responds only
+//! after applying the renewal, so a member that lags by more than a lease's TTL cannot keep that
+//! lease alive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,28 +31,35 @@ use crate::service::call_id::CallId;
 
 /// The interval between two batches of deferred renewals, and so the longest wait.
 const BATCH_INTERVAL_MS: u64 = 100;
-/// The batch is proposed early once this many streams wait. A larger batch would save little, and its streams are all resumed without yielding.
+/// The batch is proposed early once this many streams wait. A larger batch would save little, and
+/// its streams are all resumed without yielding.
 const MAX_WAITING: usize = 1_024;
 
 /// The streams whose renewals are deferred, and the addresses whose renewals must not be deferred.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredRenewals {
-    /// The streams with deferred renewals. A stream stays in the set until the next batch, even if it has ended or has proposed its renewals earlier.
+    /// The streams with deferred renewals. A stream stays in the set until the next batch, even if
+    /// it has ended or has proposed its renewals earlier.
     waiting: BTreeSet<CallId>,
     /// The time at which the next batch is proposed.
     due_ms: u64,
-    /// True while the streams of a batch are being resumed. Their renewals must not be deferred again.
+    /// True while the streams of a batch are being resumed. Their renewals must not be deferred
+    /// again.
     is_flushing: bool,
-    /// For each address that recently got a renewal response, the time from which its renewals may be deferred again.
+    /// For each address that recently got a renewal response, the time from which its renewals may
+    /// be deferred again.
     quiet_from_ms: BTreeMap<IpAddr, u64>,
     /// The time at which expired entries are next removed from `quiet_from_ms`.
     prune_at_ms: u64,
 }
 
 impl DeferredRenewals {
-    /// Records that `client` got the response to a renewal, so that its next renewals are not deferred for a while.
+    /// Records that `client` got the response to a renewal, so that its next renewals are not
+    /// deferred for a while.
     ///
-    /// A client thread that rotates through the cluster's `members` may be delayed once at each other member before it returns here. The quiet period must outlast that, or the thread would be delayed in every round. One extra interval covers the commits of the round.
+    /// A client thread that rotates through the cluster's `members` may be delayed once at each
+    /// other member before it returns here. The quiet period must outlast that, or the thread would
+    /// be delayed in every round. One extra interval covers the commits of the round.
     pub(crate) fn record_response(&mut self, client: IpAddr, members: usize, now_ms: u64) {
         let quiet_from_ms = now_ms + BATCH_INTERVAL_MS * (members as u64 + 1);
         if now_ms >= self.prune_at_ms {
@@ -48,7 +69,8 @@ impl DeferredRenewals {
         self.quiet_from_ms.insert(client, quiet_from_ms);
     }
 
-    /// Adds a stream to the next batch if its client has been quiet. Returns false if its renewals must be proposed now.
+    /// Adds a stream to the next batch if its client has been quiet. Returns false if its renewals
+    /// must be proposed now.
     pub(crate) fn defer(&mut self, id: CallId, client: IpAddr, now_ms: u64) -> bool {
         let is_quiet = self.quiet_from_ms.get(&client).is_none_or(|from_ms| now_ms >= *from_ms);
         if self.is_flushing || !is_quiet {
@@ -71,7 +93,8 @@ impl DeferredRenewals {
         }
     }
 
-    /// Takes the waiting streams. No renewal is deferred until [`end_batch`](DeferredRenewals::end_batch).
+    /// Takes the waiting streams. No renewal is deferred until
+    /// [`end_batch`](DeferredRenewals::end_batch).
     pub(crate) fn begin_batch(&mut self) -> BTreeSet<CallId> {
         self.is_flushing = true;
         std::mem::take(&mut self.waiting)

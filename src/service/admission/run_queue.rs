@@ -1,4 +1,5 @@
-//! Queues the calls that are ready for a time slice. Clients are served round-robin, and the calls of one client in FIFO order.
+//! Queues the calls that are ready for a time slice. Clients are served round-robin, and the calls
+//! of one client in FIFO order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;

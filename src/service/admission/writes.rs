@@ -1,13 +1,20 @@
-//! Queues writes until the replica admits them. A write that is cancelled or expires in this queue costs the cluster nothing.
+//! Queues writes until the replica admits them. A write that is cancelled or expires in this queue
+//! costs the cluster nothing.
 //!
 //! ```text
 //!   handler ──> waiting in its lane ── the replica has capacity ──> pending in the replica ──> response
 //!                                  └── too late for its deadline ──> rejected
 //! ```
 //!
-//! Each kind of write has its own queue, called a *lane*. Within a lane, clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
+//! Each kind of write has its own queue, called a *lane*. Within a lane, clients get equal shares
+//! of the bytes, by self-clocked fair queueing (Golestani, 1994).
 //!
-//! A write that would probably miss its deadline is rejected. Otherwise an overloaded cluster would spend its capacity on writes whose clients have given up. The estimate uses *rounds*: the times from the admission of a write to its result. With rounds of 100 ms, a write is rejected if it has waited for 200 ms and has less than 200 ms left, or has waited for 50 ms and has less than 100 ms left. During an election or a disk stall no write is rejected early, because the queue may drain at once afterwards.
+//! A write that would probably miss its deadline is rejected. Otherwise an overloaded cluster would
+//! spend its capacity on writes whose clients have given up. The estimate uses *rounds*: the times
+//! from the admission of a write to its result. With rounds of 100 ms, a write is rejected if it
+//! has waited for 200 ms and has less than 200 ms left, or has waited for 50 ms and has less than
+//! 100 ms left. During an election or a disk stall no write is rejected early, because the queue
+//! may drain at once afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,14 +24,18 @@ use crate::replica::{BackpressureReason, WriteKind};
 
 /// Puts up to this size have their own lane, so that they do not queue behind large puts.
 const SMALL_BYTES: usize = 2 << 10;
-/// The minimum time that is assumed for a commit round. A shorter measurement is a poor predictor of the next round.
+/// The minimum time that is assumed for a commit round. A shorter measurement is a poor predictor
+/// of the next round.
 const MIN_ROUND_MS: u64 = 10;
-/// A queue counts as a burst, rather than overload, until it has existed for this many commit rounds. Values that each fill the replication window commit only one per round.
+/// A queue counts as a burst, rather than overload, until it has existed for this many commit
+/// rounds. Values that each fill the replication window commit only one per round.
 const BURST_ROUNDS: u64 = 4;
-/// A commit round that takes this much longer than twice the median is attributed to a disk stall or an election.
+/// A commit round that takes this much longer than twice the median is attributed to a disk stall
+/// or an election.
 const STALL_MS: u64 = 200;
 
-/// A class of writes that share a queue. Each lane has its own share of the replica's capacity, so a blocked lane does not delay the other lanes.
+/// A class of writes that share a queue. Each lane has its own share of the replica's capacity, so
+/// a blocked lane does not delay the other lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteLane {
     Renewals,
@@ -34,7 +45,8 @@ pub(crate) enum WriteLane {
 }
 
 impl WriteLane {
-    const ALL: [WriteLane; 4] = [WriteLane::Renewals, WriteLane::Deletes, WriteLane::SmallValues, WriteLane::LargeValues];
+    const ALL: [WriteLane; 4] =
+        [WriteLane::Renewals, WriteLane::Deletes, WriteLane::SmallValues, WriteLane::LargeValues];
     pub(crate) const COUNT: usize = WriteLane::ALL.len();
 
     pub(crate) fn of(kind: WriteKind, bytes: usize) -> WriteLane {
@@ -64,7 +76,8 @@ pub(crate) struct WriteTicket {
 }
 
 impl WriteTicket {
-    /// Returns a ticket with the same number and another size. Writes that are admitted together share a number.
+    /// Returns a ticket with the same number and another size. Writes that are admitted together
+    /// share a number.
     pub(crate) fn with_bytes(self, bytes: usize) -> WriteTicket {
         WriteTicket { bytes, ..self }
     }
@@ -108,13 +121,15 @@ impl<T> IndexMut<WriteLane> for WriteQueue<T> {
     }
 }
 
-/// The queue of one lane: the writes that wait for admission, and the total size of those that are admitted and unfinished.
+/// The queue of one lane: the writes that wait for admission, and the total size of those that are
+/// admitted and unfinished.
 pub(crate) struct LaneQueue<T> {
     lane: WriteLane,
     /// The reason that the replica gave when it last declined to admit a write of this lane.
     pub(crate) reason: BackpressureReason,
     clients: BTreeMap<IpAddr, ClientWrites<T>>,
-    /// The clients that have waiting writes, sorted by their finish tags. The first client is served next.
+    /// The clients that have waiting writes, sorted by their finish tags. The first client is
+    /// served next.
     finish_tags: BTreeSet<(u64, IpAddr)>,
     /// The virtual time of fair queueing: the finish tag of the client that was selected last.
     finish_tag: u64,
@@ -122,9 +137,11 @@ pub(crate) struct LaneQueue<T> {
     nonempty_since_ms: u64,
     last_number: u64,
     pending_bytes: usize,
-    /// The pending write that is used to measure the current commit round, and the time of its admission.
+    /// The pending write that is used to measure the current commit round, and the time of its
+    /// admission.
     timed_write: Option<(WriteTicket, u64)>,
-    /// The durations of the last commit rounds (from admission to result), newest first. The measurements do not overlap, so one stall lengthens only one of them.
+    /// The durations of the last commit rounds (from admission to result), newest first. The
+    /// measurements do not overlap, so one stall lengthens only one of them.
     rounds_ms: [u64; 3],
 }
 
@@ -180,9 +197,14 @@ impl<T> LaneQueue<T> {
         queue.writes.insert(ticket.number, (ticket, write));
     }
 
-    /// Returns the next write in fair order without removing it, and advances the virtual time. Its client stays first until a write is [admitted](Self::admit).
+    /// Returns the next write in fair order without removing it, and advances the virtual time. Its
+    /// client stays first until a write is [admitted](Self::admit).
     pub(crate) fn select_next(&mut self) -> Option<(IpAddr, WriteTicket, &T)> {
-        debug_assert_eq!(self.finish_tags.len(), self.clients.len(), "each client has one finish tag");
+        debug_assert_eq!(
+            self.finish_tags.len(),
+            self.clients.len(),
+            "each client has one finish tag"
+        );
 
         let (finish_tag, client) = *self.finish_tags.first()?;
         self.finish_tag = finish_tag;
@@ -202,7 +224,8 @@ impl<T> LaneQueue<T> {
         write
     }
 
-    /// Counts a write as pending, and moves its client back in the fair order by the size of the write.
+    /// Counts a write as pending, and moves its client back in the fair order by the size of the
+    /// write.
     pub(crate) fn admit(&mut self, client: IpAddr, ticket: WriteTicket, now_ms: u64) {
         self.pending_bytes += ticket.bytes;
         self.timed_write.get_or_insert((ticket, now_ms));
@@ -214,17 +237,20 @@ impl<T> LaneQueue<T> {
         }
     }
 
-    /// Records that a pending write was applied or has failed, and updates the measured commit time.
+    /// Records that a pending write was applied or has failed, and updates the measured commit
+    /// time.
     pub(crate) fn finish(&mut self, ticket: WriteTicket, is_applied: bool, now_ms: u64) {
         assert!(ticket.bytes <= self.pending_bytes, "only an admitted write finishes");
         self.pending_bytes -= ticket.bytes;
 
-        let Some((_, admitted_ms)) = self.timed_write.take_if(|(timed_write, _)| timed_write.number == ticket.number)
+        let Some((_, admitted_ms)) =
+            self.timed_write.take_if(|(timed_write, _)| timed_write.number == ticket.number)
         else {
             return;
         };
 
-        // A quick rejection says nothing about the duration of a commit, so a failure counts only if it was slow.
+        // A quick rejection says nothing about the duration of a commit, so a failure counts only
+        // if it was slow.
         let took_ms = now_ms.saturating_sub(admitted_ms);
         if is_applied || took_ms > self.median_round_ms() {
             self.rounds_ms.rotate_right(1);
@@ -232,16 +258,22 @@ impl<T> LaneQueue<T> {
         }
     }
 
-    /// Returns whether a write that has waited for `waited_ms` would probably not commit in the `left_ms` until its deadline.
+    /// Returns whether a write that has waited for `waited_ms` would probably not commit in the
+    /// `left_ms` until its deadline.
     ///
-    /// Returns false during and just after a disk stall or an election, because the queue may then drain at once.
+    /// Returns false during and just after a disk stall or an election, because the queue may then
+    /// drain at once.
     pub(crate) fn is_too_late(&self, waited_ms: u64, left_ms: u64, now_ms: u64) -> bool {
         let round_ms = self.median_round_ms();
-        let current_round_ms = self.timed_write.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms));
+        let current_round_ms =
+            self.timed_write.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms));
         let is_committing = self.rounds_ms[0].max(current_round_ms) <= 2 * round_ms + STALL_MS;
 
-        // A burst of large values can queue for a few rounds, and each write then needs one more round. An older queue indicates overload. A write with little time to spare would then often be late, so two rounds must be left.
-        let queue_ms = if self.has_waiting() { now_ms.saturating_sub(self.nonempty_since_ms) } else { 0 };
+        // A burst of large values can queue for a few rounds, and each write then needs one more
+        // round. An older queue indicates overload. A write with little time to spare would then
+        // often be late, so two rounds must be left.
+        let queue_ms =
+            if self.has_waiting() { now_ms.saturating_sub(self.nonempty_since_ms) } else { 0 };
         let needed_rounds = if waited_ms.max(queue_ms) >= BURST_ROUNDS * round_ms { 2 } else { 1 };
         is_committing && waited_ms >= round_ms / 2 && left_ms < needed_rounds * round_ms
     }
@@ -307,6 +339,8 @@ mod tests {
         let mut persistent = after([300, 300, 300]);
         let ticket = persistent.new_ticket(1);
         persistent.push(client(1), ticket, (), 0);
-        assert!(!persistent.is_too_late(300, 500, 1_100) && persistent.is_too_late(300, 500, 1_200));
+        assert!(
+            !persistent.is_too_late(300, 500, 1_100) && persistent.is_too_late(300, 500, 1_200)
+        );
     }
 }

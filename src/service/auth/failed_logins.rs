@@ -1,8 +1,12 @@
 //! Caches the combinations of name and password that have failed the bcrypt check.
 //!
-//! After a password changes, programs keep retrying the old one. A thread hashes only about ten passwords per second, so a hundred such programs would block all other logins. Unknown names are cached like known names, because otherwise the response time of a second attempt would reveal which users exist.
+//! After a password changes, programs keep retrying the old one. A thread hashes only about ten
+//! passwords per second, so a hundred such programs would block all other logins. Unknown names are
+//! cached like known names, because otherwise the response time of a second attempt would reveal
+//! which users exist.
 //!
-//! A cached password is not hashed again, but its call still waits in the queue for password checks. A quick response would let an attacker confirm guesses.
+//! A cached password is not hashed again, but its call still waits in the queue for password
+//! checks. A quick response would let an attacker confirm guesses.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,10 +14,12 @@ use aws_lc_rs::hmac::{self, HMAC_SHA256};
 
 use crate::store::{AuthStore, MAX_NAME_BYTES, ROOT};
 
-/// The maximum number of failed logins that a member caches. Each new entry costs a bcrypt hash, so guessing evicts entries only slowly.
+/// The maximum number of failed logins that a member caches. Each new entry costs a bcrypt hash, so
+/// guessing evicts entries only slowly.
 const MAX_FAILED_LOGINS: usize = 8 << 10;
 
-/// A digest of a login attempt: the name, the password, and the stored hash that the password is compared with.
+/// A digest of a login attempt: the name, the password, and the stored hash that the password is
+/// compared with.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LoginDigest([u8; 16]);
 
@@ -21,7 +27,8 @@ impl LoginDigest {
     /// Returns a digest that changes when the user is added, is deleted, or gets a new password.
     pub(crate) fn new(name: &str, password: &[u8], auth: &AuthStore) -> LoginDigest {
         let hash_of = |name| auth.user(name).map_or(&[][..], |user| &user.password);
-        // The name in a request can have megabytes. No user has a name above the limit, so the rest need not be hashed.
+        // The name in a request can have megabytes. No user has a name above the limit, so the rest
+        // need not be hashed.
         let bounded_name = &name.as_bytes()[..name.len().min(MAX_NAME_BYTES + 1)];
 
         // Root's password hash serves as the salt, because an unknown name has no hash of its own.

@@ -1,6 +1,8 @@
-//! Signs and verifies JSON Web Tokens with the claims of etcd, so that other programs can issue them.
+//! Signs and verifies JSON Web Tokens with the claims of etcd, so that other programs can issue
+//! them.
 //!
-//! A token names a user, and the revision of the users and roles at the time of the login. `guard.rs` decides whether that revision is recent enough for a call.
+//! A token names a user, and the revision of the users and roles at the time of the login.
+//! `guard.rs` decides whether that revision is recent enough for a call.
 
 use std::fmt;
 
@@ -28,7 +30,8 @@ pub struct JwtClaims {
     valid_s: (u64, u64),
 }
 
-/// The JSON payload of a token. JSON has only one number type, so `N` is `u64` when signing and `f64` when verifying.
+/// The JSON payload of a token. JSON has only one number type, so `N` is `u64` when signing and
+/// `f64` when verifying.
 #[derive(Deserialize, Serialize)]
 struct JwtPayload<N> {
     username: String,
@@ -49,7 +52,8 @@ impl JwtKeys {
         verifying: DecodingKey,
         ttl_s: u64,
     ) -> Result<JwtKeys, String> {
-        // The library must not check the expiry, because it would read the system clock. The service checks it with its own time.
+        // The library must not check the expiry, because it would read the system clock. The
+        // service checks it with its own time.
         let mut validation = Validation::new(algorithm);
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
@@ -71,7 +75,10 @@ impl JwtKeys {
         let token =
             jsonwebtoken::decode(str::from_utf8(token).ok()?, &self.verifying, &self.validation);
         let JwtPayload::<f64> { username, revision, exp, nbf } = token.ok()?.claims;
-        let valid_s = (nbf.map_or(0, |not_before| not_before as u64), exp.map_or(u64::MAX, |expires| expires as u64));
+        let valid_s = (
+            nbf.map_or(0, |not_before| not_before as u64),
+            exp.map_or(u64::MAX, |expires| expires as u64),
+        );
         Some(JwtClaims { name: UserNameHash::of(&username), revision: revision as u64, valid_s })
     }
 

@@ -1,6 +1,9 @@
-//! Parses the name and password of `Authorization: Basic` (RFC 7617), and caches the result of their check.
+//! Parses the name and password of `Authorization: Basic` (RFC 7617), and caches the result of
+//! their check.
 //!
-//! The calls of a connection that send the same header share a [`BasicLogin`]. The first call queues for the password check, and the service stores the result in that value. So later calls do not queue behind the logins of other clients, and need no token that could expire.
+//! The calls of a connection that send the same header share a [`BasicLogin`]. The first call
+//! queues for the password check, and the service stores the result in that value. So later calls
+//! do not queue behind the logins of other clients, and need no token that could expire.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +18,8 @@ use crate::types::UserId;
 /// The colon must appear within this many bytes. No user has a name this long.
 const MAX_NAME_BYTES: usize = 1 << 10;
 
-/// A name and password that a connection has sent. Values are compared by identity, because another value with the same text may not have been verified.
+/// A name and password that a connection has sent. Values are compared by identity, because another
+/// value with the same text may not have been verified.
 pub struct BasicLogin {
     pub(in crate::service) name: String,
     pub(in crate::service) password: Box<[u8]>,
@@ -42,7 +46,8 @@ impl BasicLogin {
         self.verified_user.load(Ordering::Relaxed) != UserId::NOBODY.0
     }
 
-    /// Returns the user if the password was verified and is still that user's password. Changing a password gives the user a new id, which invalidates the cached result.
+    /// Returns the user if the password was verified and is still that user's password. Changing a
+    /// password gives the user a new id, which invalidates the cached result.
     pub(in crate::service) fn user(&self, auth: &AuthStore) -> Option<UserId> {
         let id = UserId(self.verified_user.load(Ordering::Relaxed));
         (auth.name_of(id) == Some(&self.name)).then_some(id)

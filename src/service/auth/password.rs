@@ -1,7 +1,8 @@
-//! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so a handler returns
-//! a [`AuthJob`], and the driver runs it on another thread.
+//! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so a handler
+//! returns an [`AuthJob`], and the driver runs it on another thread.
 //!
-//! A flood of wrong passwords therefore delays other logins, but not the calls of clients that have a token.
+//! A flood of wrong passwords therefore delays other logins, but not the calls of clients that have
+//! a token.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,11 +30,12 @@ pub(crate) enum AuthTask {
     Sign { jwt: Arc<JwtKeys>, name: String, revision: u64, unix_ms: u64 },
 }
 
-/// The result of a [`AuthJob`].
+/// The result of an [`AuthJob`].
 pub struct AuthJobResult {
     /// The bcrypt hash that the job created, or compared a password with.
     pub(in crate::service) hash: Bytes,
-    /// True if the job compared a password with `hash`. A call may run one job to verify its login and another to hash a new password, and must not confuse their results.
+    /// True if the job compared a password with `hash`. A call may run one job to verify its login
+    /// and another to hash a new password, and must not confuse their results.
     pub(in crate::service) is_comparison: bool,
     /// True if the password matches the hash.
     pub(in crate::service) matches: bool,

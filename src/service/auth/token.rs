@@ -7,11 +7,15 @@
 //!     u64      u64      u64             16 bytes
 //! ```
 //!
-//! The HMAC key is part of the replicated state, so every member accepts a token, and a login writes nothing. `version` is the version of the users and roles at the login. A member with an older version catches up before it checks the token.
+//! The HMAC key is part of the replicated state, so every member accepts a token, and a login
+//! writes nothing. `version` is the version of the users and roles at the login. A member with an
+//! older version catches up before it checks the token.
 //!
-//! A member caches the tokens that it has verified, and each use extends a token's life on that member. etcd does the same, and clients that log in only once rely on it.
+//! A member caches the tokens that it has verified, and each use extends a token's life on that
+//! member. etcd does the same, and clients that log in only once rely on it.
 //!
-//! Backups omit the key. A user's id changes with the password, so a new password invalidates the user's tokens.
+//! Backups omit the key. A user's id changes with the password, so a new password invalidates the
+//! user's tokens.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,16 +25,17 @@ use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
+use super::failed_logins::FailedLogins;
 use super::jwt::{JwtClaims, JwtKeys};
 use super::login::BasicLogin;
-use super::failed_logins::FailedLogins;
-use crate::store::{AuthStore, AuthError};
-use crate::types::{UserNameHash, UserId};
+use crate::store::{AuthError, AuthStore};
+use crate::types::{UserId, UserNameHash};
 
 /// The maximum number of verified tokens that a member caches. The same limit applies to passwords.
 const MAX_CACHED: usize = 128 << 10;
 
-/// The proof of a caller's identity. The calls of a connection share it, which keeps their state small.
+/// The proof of a caller's identity. The calls of a connection share it, which keeps their state
+/// small.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallerCredential {
     /// The caller sent no credential.
@@ -75,7 +80,9 @@ pub(crate) struct AuthCache {
     pub(crate) epoch_ms: u64,
     /// The verified tokens, each with its MAC and the time of its last use.
     verified: BTreeMap<TokenClaims, (TruncatedMac, u64)>,
-    /// A MAC of each user's verified password. etcd's clients log in for each stream, and this cache saves them the bcrypt check. The MAC key is the user's salted hash, because a restored cluster may have no token key.
+    /// A MAC of each user's verified password. etcd's clients log in for each stream, and this
+    /// cache saves them the bcrypt check. The MAC key is the user's salted hash, because a restored
+    /// cluster may have no token key.
     passwords: BTreeMap<UserId, TruncatedMac>,
     pub(crate) failed_logins: FailedLogins,
 }
@@ -89,7 +96,9 @@ impl CallerCredential {
         let Ok(40) = BASE64.decode_slice(text, &mut bytes) else {
             return jwt
                 .and_then(|jwt| jwt.verify(text))
-                .map_or(CallerCredential::Malformed, |bearer| CallerCredential::Jwt(bearer.into()));
+                .map_or(CallerCredential::Malformed, |bearer| {
+                    CallerCredential::Jwt(bearer.into())
+                });
         };
 
         let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("inside"));
@@ -99,7 +108,8 @@ impl CallerCredential {
         }))
     }
 
-    /// Returns whether this token was issued at a later version of the users and roles than `auth` has. This member must then catch up before it checks the token.
+    /// Returns whether this token was issued at a later version of the users and roles than `auth`
+    /// has. This member must then catch up before it checks the token.
     pub(in crate::service) fn is_newer_than(&self, auth: &AuthStore) -> bool {
         matches!(self, CallerCredential::Token(token) if token.claims.version > auth.version())
             || matches!(self, CallerCredential::Jwt(bearer) if bearer.revision > auth.revision())
@@ -159,7 +169,8 @@ impl AuthCache {
 
     /// Verifies a token and returns its user, who may have been deleted since.
     ///
-    /// `was_valid` is true if the same call has passed this check before. The expiry is then ignored, so that a token does not expire during a call.
+    /// `was_valid` is true if the same call has passed this check before. The expiry is then
+    /// ignored, so that a token does not expire during a call.
     pub(crate) fn verify(
         &mut self,
         &SimpleToken { claims, mac }: &SimpleToken,

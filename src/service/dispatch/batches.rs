@@ -1,15 +1,18 @@
 //! Admits a worker's batch of gets by running the checks of only its first get (`shards/gets.rs`).
 //!
-//! Only the first get opens a call and requests a read index. If anything unusual happens, the other gets become ordinary calls in the same state, so the rules for failures, rejections and records are implemented only once. These calls still share the read index, so cancelling one get costs the other gets no extra round trip.
+//! Only the first get opens a call and requests a read index. If anything unusual happens, the
+//! other gets become ordinary calls in the same state, so the rules for failures, rejections and
+//! records are implemented only once. These calls still share the read index, so cancelling one get
+//! costs the other gets no extra round trip.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
 use super::ClientService;
 use super::records::is_slow;
-use crate::service::call::{ServiceCall, CallWait};
+use crate::service::call::{CallWait, ServiceCall};
 use crate::service::call_id::CallId;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult};
+use crate::service::context::{HandlerContext, HandlerResult, Suspend};
 use crate::service::guard;
 use crate::service::record::CallTimes;
 use crate::service::shards::gets::{BatchedGet, GetBatch, ShardGets};
@@ -18,7 +21,8 @@ use crate::store::ReadableKeys;
 /// The batches that wait for a read index, by the id of their first get.
 #[derive(Default)]
 pub(super) struct GetBatches {
-    /// The batches in which only the first get has a call. That call stays open for as long as its batch is in this map.
+    /// The batches in which only the first get has a call. That call stays open for as long as its
+    /// batch is in this map.
     unopened: BTreeMap<CallId, GetBatch>,
     /// For each batch that was split into ordinary calls, the ids of all its gets but the first.
     opened: BTreeMap<CallId, Vec<CallId>>,
@@ -31,7 +35,8 @@ impl GetBatches {
 }
 
 impl ClientService {
-    /// Handles a batch of gets from a worker: looks it up at once, waits for a read index, or splits it into ordinary calls.
+    /// Handles a batch of gets from a worker: looks it up at once, waits for a read index, or
+    /// splits it into ordinary calls.
     pub(super) fn open_batch(&mut self, batch: GetBatch, now_ms: u64) {
         let id = batch.first.id;
         let envelope = &batch.first.envelope;
@@ -47,7 +52,9 @@ impl ClientService {
             Ok(readable) if !self.needs_records(&batch, now_ms) => {
                 _ = self.dispatch_gets(batch, &readable, now_ms)
             }
-            Err(Suspend::WaitForReadIndex) if self.calls.expect_mut(id).state.caller.checked_version.is_some() => {
+            Err(Suspend::WaitForReadIndex)
+                if self.calls.expect_mut(id).state.caller.checked_version.is_some() =>
+            {
                 self.batches.unopened.insert(id, batch);
                 return self.suspend(id, Suspend::WaitForReadIndex, now_ms);
             }
@@ -56,7 +63,8 @@ impl ClientService {
         self.run(id, false, now_ms);
     }
 
-    /// Continues the batch whose first get is `id`, if there is one, now that its read index is reached. Returns the number of gets that are served without a call.
+    /// Continues the batch whose first get is `id`, if there is one, now that its read index is
+    /// reached. Returns the number of gets that are served without a call.
     pub(super) fn serve_batch(&mut self, id: CallId, now_ms: u64) -> usize {
         let Some(batch) = self.batches.unopened.remove(&id) else { return 0 };
         self.calls.expect_mut(id).state.has_read_index = true;
@@ -73,7 +81,8 @@ impl ClientService {
         }
     }
 
-    /// Returns `calls`, for which the replica has a result, together with the other gets of their batches. Opens a call for each of those gets.
+    /// Returns `calls`, for which the replica has a result, together with the other gets of their
+    /// batches. Opens a call for each of those gets.
     pub(super) fn expand_batches(&mut self, mut calls: Vec<CallId>) -> Vec<CallId> {
         let mut extra_calls = Vec::new();
         for id in &calls {
@@ -86,13 +95,15 @@ impl ClientService {
         calls
     }
 
-    /// Splits the batches whose first gets have these ids into ordinary calls, so that each get can end on its own.
+    /// Splits the batches whose first gets have these ids into ordinary calls, so that each get can
+    /// end on its own.
     pub(super) fn unbatch(&mut self, ids: impl RangeBounds<CallId>) {
         let batches: Vec<_> = self.batches.unopened.extract_if(ids, |_, _| true).collect();
         batches.into_iter().for_each(|(_, batch)| self.open_waiting(batch));
     }
 
-    /// Splits the batch that contains `id`, so that this get can be closed. If `id` has no call, its batch is unknown, so all batches of its executor are split.
+    /// Splits the batch that contains `id`, so that this get can be closed. If `id` has no call,
+    /// its batch is unknown, so all batches of its executor are split.
     pub(super) fn unbatch_for(&mut self, id: CallId) {
         match self.calls.get_mut(id) {
             Some(_) => self.unbatch(id..=id),
@@ -117,22 +128,33 @@ impl ClientService {
         gets.for_each(|get| self.open(get.id, get.envelope, now_ms));
     }
 
-    /// Opens a call for each get of the batch but the first. These calls share the first get's read index and waiting time.
+    /// Opens a call for each get of the batch but the first. These calls share the first get's read
+    /// index and waiting time.
     fn open_waiting(&mut self, batch: GetBatch) {
         let mut ids = Vec::new();
         for BatchedGet { id, envelope, .. } in batch.rest.into_iter().flat_map(|(_, gets)| gets) {
-            let call = self.calls.expect_mut(batch.first.id).new_sibling(envelope, &self.shared.limits);
+            let call =
+                self.calls.expect_mut(batch.first.id).new_sibling(envelope, &self.shared.limits);
             self.calls.insert(id, call);
             ids.push(id);
         }
         self.batches.opened.insert(batch.first.id, ids);
     }
 
-    /// Runs all checks of a batch's first get that precede the look-up of its key. Returns the key ranges that the caller may read.
+    /// Runs all checks of a batch's first get that precede the look-up of its key. Returns the key
+    /// ranges that the caller may read.
     fn admit_first(&mut self, id: CallId, now_ms: u64) -> HandlerResult<ReadableKeys> {
         let ServiceCall { envelope, state: progress, .. } = self.calls.expect_mut(id);
         let ClientService { replica, watchers, shared, .. } = self;
-        let cx = &mut HandlerContext { replica, watchers, shared, id, state: progress, has_time_slice: false, now_ms };
+        let cx = &mut HandlerContext {
+            replica,
+            watchers,
+            shared,
+            id,
+            state: progress,
+            has_time_slice: false,
+            now_ms,
+        };
 
         guard::authorize(&envelope.request, &envelope.head, false, cx)?;
         cx.wait_until_readable(guard::is_stale(&envelope.request))?;
@@ -148,7 +170,8 @@ impl ClientService {
         self.recorder.is_counting() || is_slow(longest, &self.shared.limits)
     }
 
-    /// Passes all gets but the first to the owners of their keys, to be looked up in the current state of the store. Returns their number.
+    /// Passes all gets but the first to the owners of their keys, to be looked up in the current
+    /// state of the store. Returns their number.
     fn dispatch_gets(&mut self, batch: GetBatch, readable: &ReadableKeys, now_ms: u64) -> usize {
         let first = self.calls.expect_mut(batch.first.id);
         let opened_ms = first.opened_ms;

@@ -1,11 +1,13 @@
 //! Ends calls that their clients must continue on another member, for example during a shutdown.
 //!
-//! A watch stream may first have to send final responses (`handlers/watch/drain.rs`). It gets a short grace period for them, so that a client that does not read delays neither the shutdown nor its own failover.
+//! A watch stream may first have to send final responses (`handlers/watch/drain.rs`). It gets a
+//! short grace period for them, so that a client that does not read delays neither the shutdown nor
+//! its own failover.
 
 use std::collections::BTreeMap;
 
 use super::ClientService;
-use crate::service::call::{ServiceCall, CallWait};
+use crate::service::call::{CallWait, ServiceCall};
 use crate::service::context::{CallId, HandlerContext};
 use crate::service::error::Error;
 
@@ -17,7 +19,8 @@ const GRACE_MS: u64 = 1_000;
 pub(super) struct DrainingStreams {
     /// The error with which each draining stream will end.
     causes: BTreeMap<CallId, Error>,
-    /// The end of the grace period. All streams share it, because one cause drains them all at about the same time.
+    /// The end of the grace period. All streams share it, because one cause drains them all at
+    /// about the same time.
     ends_ms: u64,
 }
 
@@ -42,7 +45,8 @@ impl ClientService {
         }
 
         let ClientService { replica, watchers, shared, .. } = self;
-        let cx = &HandlerContext { replica, watchers, shared, id, state, has_time_slice: false, now_ms };
+        let cx =
+            &HandlerContext { replica, watchers, shared, id, state, has_time_slice: false, now_ms };
         if !stream.as_mut().is_some_and(|stream| stream.begin_drain(&cause, cx)) {
             return self.end(id, Err(cause), now_ms);
         }

@@ -6,9 +6,15 @@
 //!              └───────────────┴──── anything unusual ─────────────────┴──> ordinary calls
 //! ```
 //!
-//! This module handles only the fast path. The writes become ordinary calls, in the state that they have reached, at a rejection, a failure, a cancellation, a near deadline, a large response or a call that must be recorded. So the rules for those cases are implemented only once. A waiting write keeps its position in the lane. A write that is already in the replica becomes a call that awaits its commit, and is submitted again only if that call retries.
+//! This module handles only the fast path. The writes become ordinary calls, in the state that they
+//! have reached, at a rejection, a failure, a cancellation, a near deadline, a large response or a
+//! call that must be recorded. So the rules for those cases are implemented only once. A waiting
+//! write keeps its position in the lane. A write that is already in the replica becomes a call that
+//! awaits its commit, and is submitted again only if that call retries.
 //!
-//! The *template* is the call that the group's first write would have. It is not in the table of open calls. It holds the result of the caller's checks and the waiting times, which are copied if the writes become ordinary calls.
+//! The *template* is the call that the group's first write would have. It is not in the table of
+//! open calls. It holds the result of the caller's checks and the waiting times, which are copied
+//! if the writes become ordinary calls.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,11 +23,11 @@ use std::sync::Arc;
 
 use super::records::is_slow;
 use super::writes::QueuedWrite;
-use super::{ServiceAction, ClientService};
+use super::{ClientService, ServiceAction};
 use crate::service::admission::writes::WriteTicket;
-use crate::service::call::{ServiceCall, CallEnvelope, CallWait, wait_ms};
+use crate::service::call::{CallEnvelope, CallWait, ServiceCall, wait_ms};
 use crate::service::call_id::CallId;
-use crate::service::context::{HandlerContext, CallPermits, CallState};
+use crate::service::context::{CallPermits, CallState, HandlerContext};
 use crate::service::guard;
 use crate::service::handlers::txn_admission;
 use crate::service::record::CallTimes;
@@ -31,7 +37,8 @@ use crate::service::slots::CallSlots;
 use crate::store::{ApplyOutcome, CommandEffect, PREFETCH_KEYS};
 use crate::types::{UserId, response_bytes};
 
-/// The maximum size of the part of a group that is proposed at once. Before the next part, other clients are served and the memory is checked again.
+/// The maximum size of the part of a group that is proposed at once. Before the next part, other
+/// clients are served and the memory is checked again.
 const MAX_PART_BYTES: usize = 16 << 10;
 
 /// The writes that are handled in groups, and therefore have no call of their own.
@@ -41,7 +48,8 @@ pub(super) struct GroupedWrites {
     waiting: BTreeMap<CallId, WaitingGroup>,
     /// The total size of the commands in the waiting groups.
     waiting_bytes: usize,
-    /// For each waiting write, the id of its group and its own ticket. The ticket keeps its position in the lane if it becomes an ordinary call.
+    /// For each waiting write, the id of its group and its own ticket. The ticket keeps its
+    /// position in the lane if it becomes an ordinary call.
     tickets: CallSlots<(CallId, WriteTicket)>,
     proposed: CallSlots<ProposedWrite>,
     /// The results that are not sent yet, by worker.
@@ -74,11 +82,13 @@ struct ProposedWrite {
 
 /// Admission: passes the writes of a worker to the replica.
 impl ClientService {
-    /// Handles a group from a worker: proposes as much as the replica admits, and queues the rest or turns it into ordinary calls.
+    /// Handles a group from a worker: proposes as much as the replica admits, and queues the rest
+    /// or turns it into ordinary calls.
     pub(super) fn open_group(&mut self, group: Box<WriteGroup>, now_ms: u64) {
         debug_assert!(group.writes.len() >= 2, "a worker sends a lone write as an ordinary call");
 
-        let template = ServiceCall::new(Arc::clone(&group.writes[0].envelope), &self.shared.limits, now_ms);
+        let template =
+            ServiceCall::new(Arc::clone(&group.writes[0].envelope), &self.shared.limits, now_ms);
         let mut checked = CheckedGroup { group, template };
         let lane = checked.group.lane;
 
@@ -90,7 +100,8 @@ impl ClientService {
             }
         }
 
-        // A group holds an encoded copy of its requests that no budget counts, so the total size of waiting groups is limited.
+        // A group holds an encoded copy of its requests that no budget counts, so the total size of
+        // waiting groups is limited.
         let waiting_bytes = self.groups.waiting_bytes + checked.group.len_bytes();
         if is_fast_path && waiting_bytes <= self.shared.limits.waiting_group_bytes {
             return self.queue_group(Box::new(checked), now_ms);
@@ -116,8 +127,13 @@ impl ClientService {
         }
     }
 
-    /// Returns whether the group can take the fast path: every write passes the checks that precede its handler, and none needs a record.
-    fn check_group(&mut self, CheckedGroup { group, template }: &mut CheckedGroup, now_ms: u64) -> bool {
+    /// Returns whether the group can take the fast path: every write passes the checks that precede
+    /// its handler, and none needs a record.
+    fn check_group(
+        &mut self,
+        CheckedGroup { group, template }: &mut CheckedGroup,
+        now_ms: u64,
+    ) -> bool {
         let CallEnvelope { head, request, .. } = &*template.envelope;
         if self.shared.limits.audit_enabled
             || self.recorder.is_counting()
@@ -131,10 +147,12 @@ impl ClientService {
             return false;
         }
 
-        // A member that has not caught up lets some writes through without checking them. Such writes must become ordinary calls.
+        // A member that has not caught up lets some writes through without checking them. Such
+        // writes must become ordinary calls.
         let is_checked = cx.state.caller.checked_version.is_some();
         let requests = group.writes.iter().map(|write| &write.envelope.request);
-        is_checked && cx.permissions().is_ok_and(|permissions| guard::permits_all(requests, permissions))
+        is_checked
+            && cx.permissions().is_ok_and(|permissions| guard::permits_all(requests, permissions))
     }
 
     /// Puts a group into its lane, with a timer for the earliest deadline of its writes.
@@ -161,8 +179,13 @@ impl ClientService {
         self.groups.waiting.insert(id, WaitingGroup { checked, ticket, timer_ms });
     }
 
-    /// Proposes as many of a group's first writes as the lane has capacity for. Returns false if no write could be proposed, and the rest must become ordinary calls.
-    fn propose_part(&mut self, CheckedGroup { group, template }: &mut CheckedGroup, now_ms: u64) -> bool {
+    /// Proposes as many of a group's first writes as the lane has capacity for. Returns false if no
+    /// write could be proposed, and the rest must become ordinary calls.
+    fn propose_part(
+        &mut self,
+        CheckedGroup { group, template }: &mut CheckedGroup,
+        now_ms: u64,
+    ) -> bool {
         let lane = group.lane;
         if !self.replica.accepts_any_write(now_ms)
             || self.is_too_late(lane, template, group.timeout_ms, group.request_ms, now_ms)
@@ -207,7 +230,12 @@ impl ClientService {
     }
 
     /// Returns the template call for a part of a group that is being proposed.
-    fn begin_commit(&self, template: &mut ServiceCall, request_ms: u32, now_ms: u64) -> ServiceCall {
+    fn begin_commit(
+        &self,
+        template: &mut ServiceCall,
+        request_ms: u32,
+        now_ms: u64,
+    ) -> ServiceCall {
         self.recorder.record_wait(template, now_ms);
 
         let mut part = template.new_sibling(Arc::clone(&template.envelope), &self.shared.limits);
@@ -217,7 +245,9 @@ impl ClientService {
         part
     }
 
-    /// Reserves the budgets for the next write of a group. Returns `None` if no write is left, or if it would have to wait for a budget. `position` is the index of the write in the current part.
+    /// Reserves the budgets for the next write of a group. Returns `None` if no write is left, or
+    /// if it would have to wait for a budget. `position` is the index of the write in the current
+    /// part.
     fn reserve_for_next(
         &mut self,
         group: &WriteGroup,
@@ -252,7 +282,9 @@ impl ClientService {
 
 /// Completion: passes the results of the replica back to the workers.
 impl ClientService {
-    /// Keeps the result of a grouped write to send it to its worker, and returns `None`. If the write is not grouped or cannot stay on the fast path, returns the result for its ordinary call.
+    /// Keeps the result of a grouped write to send it to its worker, and returns `None`. If the
+    /// write is not grouped or cannot stay on the fast path, returns the result for its ordinary
+    /// call.
     pub(super) fn collect_for_worker(
         &mut self,
         id: CallId,
@@ -286,7 +318,8 @@ impl ClientService {
 
         self.groups.results.resize_with(self.layout.executors, Vec::new);
         let results = &mut self.groups.results[usize::from(id.executor)];
-        // Reserve space for the results of the other writes in the same part, which follow this one.
+        // Reserve space for the results of the other writes in the same part, which follow this
+        // one.
         results.reserve(Rc::strong_count(&write.part));
         results.push(WriteResult { id, envelope: write.envelope, revision, effect });
         None
@@ -309,7 +342,8 @@ impl ClientService {
 
 /// Fallback: turns grouped writes into ordinary calls.
 impl ClientService {
-    /// Opens an ordinary call for `id` if it is a grouped write. If its group is still waiting, all writes of that group get calls.
+    /// Opens an ordinary call for `id` if it is a grouped write. If its group is still waiting, all
+    /// writes of that group get calls.
     pub(super) fn ungroup(&mut self, id: CallId, now_ms: u64) {
         if let Some(write) = self.groups.proposed.take(id) {
             self.await_commit(id, write);
@@ -319,8 +353,13 @@ impl ClientService {
         }
     }
 
-    /// Opens a call for a grouped write that is already in the replica. The call waits for the commit.
-    fn await_commit(&mut self, id: CallId, ProposedWrite { part, envelope, ticket, permits }: ProposedWrite) {
+    /// Opens a call for a grouped write that is already in the replica. The call waits for the
+    /// commit.
+    fn await_commit(
+        &mut self,
+        id: CallId,
+        ProposedWrite { part, envelope, ticket, permits }: ProposedWrite,
+    ) {
         let mut call = self.call_from_template(&part.borrow(), envelope, ticket);
         call.state.is_write_unresolved = true;
         call.state.permits = permits;
@@ -340,16 +379,23 @@ impl ClientService {
             self.run(write.id, false, now_ms);
         }
 
-        // Remove the group only after its writes are queued. Otherwise the client would lose its position in the fair order, and the lane's queue would seem new.
+        // Remove the group only after its writes are queued. Otherwise the client would lose its
+        // position in the fair order, and the lane's queue would seem new.
         self.writes[waiting.ticket.lane].remove(template.state.client, waiting.ticket);
     }
 
     /// Returns an ordinary call for a grouped write, with the wait, times and checks of `template`.
-    fn call_from_template(&self, template: &ServiceCall, envelope: Arc<CallEnvelope>, ticket: WriteTicket) -> ServiceCall {
+    fn call_from_template(
+        &self,
+        template: &ServiceCall,
+        envelope: Arc<CallEnvelope>,
+        ticket: WriteTicket,
+    ) -> ServiceCall {
         let mut call = template.new_sibling(envelope, &self.shared.limits);
         call.ticket = Some(ticket);
 
-        // The permissions of every write in a group were checked, so the call need not repeat that. This differs from a batch of gets.
+        // The permissions of every write in a group were checked, so the call need not repeat that.
+        // This differs from a batch of gets.
         call.state.caller = template.state.caller;
         call
     }

@@ -1,6 +1,8 @@
 //! Runs the handlers of the open calls, and keeps track of what each call waits for.
 //!
-//! A handler runs at once when its call opens, gets its read index or is committed. After any other wait, the call joins the run queue and runs in a time slice ([`ClientService::run_next`]). The driver schedules those slices with the priority of client work.
+//! A handler runs at once when its call opens, gets its read index or is committed. After any other
+//! wait, the call joins the run queue and runs in a time slice ([`ClientService::run_next`]). The
+//! driver schedules those slices with the priority of client work.
 
 mod batches;
 mod draining;
@@ -26,11 +28,14 @@ use super::admission::writes::WriteQueue;
 use super::auth::jwt::JwtKeys;
 use super::auth::password::{AuthJob, AuthJobResult};
 use super::auth::token::CallerCredential;
-use super::call::{ServiceCall, CallEnvelope, CallInput, CallOutput, CallWait};
-use super::context::{CallId, HandlerContext, Suspend, StreamStep, POLL_MS, CallState, HandlerReply, BudgetKind, SharedHandlerState};
+use super::call::{CallEnvelope, CallInput, CallOutput, CallWait, ServiceCall};
+use super::context::{
+    BudgetKind, CallId, CallState, HandlerContext, HandlerReply, POLL_MS, SharedHandlerState,
+    StreamStep, Suspend,
+};
 use super::error::Error;
-use super::methods::{MethodMode, Request, Response, CallShape};
-use super::record::{LogReason, CallRecord, ClientIdentity};
+use super::methods::{CallShape, MethodMode, Request, Response};
+use super::record::{CallRecord, ClientIdentity, LogReason};
 use super::response::EncodeResponse;
 use super::shards::gets::point_key;
 use super::shards::layout::ExecutorLayout;
@@ -38,7 +43,7 @@ use super::shards::messages::ExecutorMessage;
 use super::slots::CallSlots;
 use super::watchers::{WatchCounts, WatcherRegistry};
 use super::{denial, guard, handlers};
-use crate::replica::{RequestFailure, Replica};
+use crate::replica::{Replica, RequestFailure};
 use crate::store::{ApplyOutcome, PREFETCH_KEYS};
 use batches::GetBatches;
 use draining::DrainingStreams;
@@ -47,7 +52,8 @@ use owners::ShardOwners;
 use records::CallRecorder;
 use writes::QueuedWrite;
 
-/// The maximum number of keys or watchers that an ending call frees outside a time slice. It is small because a closing connection ends all its calls at once.
+/// The maximum number of keys or watchers that an ending call frees outside a time slice. It is
+/// small because a closing connection ends all its calls at once.
 const MAX_ITEMS_FREED_INLINE: usize = 8;
 
 /// The settings of a service.
@@ -55,7 +61,8 @@ const MAX_ITEMS_FREED_INLINE: usize = 8;
 pub struct ServiceConfig {
     /// The limits for clients.
     pub limits: ClientLimits,
-    /// The number and roles of the executors. Each worker has a [`WorkerShard`](super::WorkerShard).
+    /// The number and roles of the executors. Each worker has a
+    /// [`WorkerShard`](super::WorkerShard).
     pub layout: ExecutorLayout,
     /// The JWT keys. If they are set, logins get a JWT instead of a simple token.
     pub jwt: Option<Arc<JwtKeys>>,
@@ -66,7 +73,8 @@ pub struct ServiceConfig {
 pub enum ServiceAction {
     /// Pass this to the transport of the call.
     Output(CallId, CallOutput),
-    /// Send this message to the executor with this number, after all messages that were sent to it before.
+    /// Send this message to the executor with this number, after all messages that were sent to it
+    /// before.
     Send(usize, ExecutorMessage),
     /// Run the job on another thread, and pass its result to [`ClientService::job_done`].
     Run(CallId, AuthJob),
@@ -76,13 +84,15 @@ pub enum ServiceAction {
     Grouped(usize),
     /// Count a read or a write that the replica did not serve.
     Failed(MethodMode, RequestFailure),
-    /// Count and log a watch of this client that was rejected for lack of memory. Its stream stays open.
+    /// Count and log a watch of this client that was rejected for lack of memory. Its stream stays
+    /// open.
     RejectedWatch(Arc<ClientIdentity>),
     /// Log an ended call.
     Log(LogReason, Box<CallRecord>),
 }
 
-/// The state machine that runs the calls of one server's clients, and owns its replica. See the [module](super).
+/// The state machine that runs the calls of one server's clients, and owns its replica. See the
+/// [module](super).
 pub struct ClientService {
     pub(super) replica: Replica<CallId>,
     shared: SharedHandlerState,
@@ -93,7 +103,8 @@ pub struct ClientService {
     draining: DrainingStreams,
     drained_workers: usize,
     calls: CallSlots<ServiceCall>,
-    /// The calls that are ready to run. Budgets share this queue, so that they can add a call when they grant its claim.
+    /// The calls that are ready to run. Budgets share this queue, so that they can add a call when
+    /// they grant its claim.
     run_queue: Rc<RefCell<CallRunQueue>>,
     timers: BTreeSet<(u64, CallId)>,
     writes: WriteQueue<QueuedWrite>,
@@ -157,7 +168,9 @@ impl ClientService {
             }
             (CallInput::Credit, Some(_)) => self.continue_stream(id, CallWait::Credit, now_ms),
             (CallInput::Drain, Some(_)) => self.drain_call(id, Error::ShuttingDown, now_ms),
-            // Closing is postponed in these waits. A proposed write or a running job keeps its budgets, because cancelling it would save no work. A call in the run queue keeps its slot, which bounds the length of that queue.
+            // Closing is postponed in these waits. A proposed write or a running job keeps its
+            // budgets, because cancelling it would save no work. A call in the run queue keeps its
+            // slot, which bounds the length of that queue.
             (CallInput::Close, Some(call))
                 if matches!(call.wait, CallWait::Commit | CallWait::Job | CallWait::TimeSlice) =>
             {
@@ -169,7 +182,11 @@ impl ClientService {
                 self.input(id, CallInput::Close, now_ms);
             }
             (
-                CallInput::Messages(_) | CallInput::Credit | CallInput::Drain | CallInput::Close | CallInput::Cancel,
+                CallInput::Messages(_)
+                | CallInput::Credit
+                | CallInput::Drain
+                | CallInput::Close
+                | CallInput::Cancel,
                 _,
             ) => {}
         }
@@ -207,7 +224,11 @@ impl ClientService {
                 self.writes[ticket.lane].finish(ticket, true, now_ms);
             }
             if let Some(record) = &mut call.trace.draft {
-                record.subject.record_effect(&call.envelope.request, &applied, self.replica.store());
+                record.subject.record_effect(
+                    &call.envelope.request,
+                    &applied,
+                    self.replica.store(),
+                );
             }
 
             call.state.applied = Some(applied);
@@ -224,7 +245,13 @@ impl ClientService {
         let auth = self.replica.store().auth();
         let tokens = self.shared.auth_cache.get_mut();
         if let Request::Authenticate(login) = &envelope.request {
-            handlers::auth::cache_login_result(&login.name, login.password.as_bytes(), &result, auth, tokens);
+            handlers::auth::cache_login_result(
+                &login.name,
+                login.password.as_bytes(),
+                &result,
+                auth,
+                tokens,
+            );
         } else if let CallerCredential::Password(login) = &envelope.head.credential {
             handlers::auth::cache_login_result(&login.name, &login.password, &result, auth, tokens);
         }
@@ -234,13 +261,15 @@ impl ClientService {
         self.run(id, false, now_ms);
     }
 
-    /// Records the Unix time that corresponds to `now_ms`. The expiry of tokens is measured in Unix time.
+    /// Records the Unix time that corresponds to `now_ms`. The expiry of tokens is measured in Unix
+    /// time.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.shared.auth_cache.get_mut().epoch_ms = unix_ms.saturating_sub(now_ms);
         self.replica.input(crate::replica::ReplicaInput::WallClock(unix_ms), now_ms);
     }
 
-    /// Handles calls that the replica did not serve. Retries them if the failure is transient and they have time left, and otherwise ends them.
+    /// Handles calls that the replica did not serve. Retries them if the failure is transient and
+    /// they have time left, and otherwise ends them.
     pub(super) fn on_failed(&mut self, calls: Vec<CallId>, failure: RequestFailure, now_ms: u64) {
         for id in self.expand_batches(calls) {
             self.ungroup(id, now_ms);
@@ -262,10 +291,16 @@ impl ClientService {
 
             call.state.permits = None;
             if call.wait == CallWait::Commit && failure != RequestFailure::OutcomeUnknown {
-                // The write had no effect, so run the handler again. The write then waits in its lane if the replica has no capacity.
+                // The write had no effect, so run the handler again. The write then waits in its
+                // lane if the replica has no capacity.
                 self.resume(id, now_ms);
             } else {
-                self.wait(id, CallWait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS)), now_ms);
+                self.wait(
+                    id,
+                    CallWait::Sleep,
+                    Some((now_ms + 1).next_multiple_of(POLL_MS)),
+                    now_ms,
+                );
             }
         }
     }
@@ -279,17 +314,21 @@ impl ClientService {
             || self.auth_version != self.replica.store().auth().version()
     }
 
-    /// Does one time slice of client work: wakes watchers, relays events to workers, and runs the next ready call.
+    /// Does one time slice of client work: wakes watchers, relays events to workers, and runs the
+    /// next ready call.
     pub fn run_next(&mut self, now_ms: u64) {
         let version = self.replica.store().auth().version();
         if std::mem::replace(&mut self.auth_version, version) != version {
-            // Users or roles have changed. Wake the idle streams, so that their permissions are checked again when they run.
+            // Users or roles have changed. Wake the idle streams, so that their permissions are
+            // checked again when they run.
             let ids: Vec<_> = self.calls.iter().map(|(id, _)| id).collect();
             ids.into_iter().for_each(|id| self.wake(id, CallWait::Idle, now_ms));
         }
 
         if self.must_scan() {
-            for id in self.watchers.scan(self.replica.store(), 4 * self.shared.limits.keys_per_slice) {
+            for id in
+                self.watchers.scan(self.replica.store(), 4 * self.shared.limits.keys_per_slice)
+            {
                 self.wake(id, CallWait::Idle, now_ms);
             }
         }
@@ -322,7 +361,8 @@ impl ClientService {
 
     /// Runs the timers that are due, also those of the replica.
     pub fn tick(&mut self, now_ms: u64) {
-        // Release deferred renewals before the replica ticks. After a pause of the process, that tick could otherwise expire their leases.
+        // Release deferred renewals before the replica ticks. After a pause of the process, that
+        // tick could otherwise expire their leases.
         self.release_due_renewals(now_ms);
 
         if now_ms >= self.replica.next_deadline_ms() {
@@ -345,20 +385,25 @@ impl ClientService {
         }
     }
 
-    /// Begins a shutdown: reports the server as not ready, and transfers leadership. Calls are still served until [`BenchStopReason`](crate::replica::CallInput::Stop), so that requests in transit do not fail.
+    /// Begins a shutdown: reports the server as not ready, and transfers leadership. Calls are
+    /// still served until [`BenchStopReason`](crate::replica::CallInput::Stop), so that requests in
+    /// transit do not fail.
     pub fn drain(&mut self, now_ms: u64) {
         self.shared.draining_since_ms.get_or_insert(now_ms);
         self.shared.continue_shutdown(&mut self.replica, now_ms);
     }
 
-    /// Returns whether the driver should delay [`BenchStopReason`](crate::replica::CallInput::Stop). `Lock` and `Campaign` calls that the shutdown has ended must first remove their keys, which would otherwise block other clients.
+    /// Returns whether the driver should delay
+    /// [`BenchStopReason`](crate::replica::CallInput::Stop). `Lock` and `Campaign` calls that the
+    /// shutdown has ended must first remove their keys, which would otherwise block other clients.
     #[must_use]
     pub fn is_withdrawing(&self, now_ms: u64) -> bool {
         self.has_withdrawals()
             && self.shared.handover_ends_ms(&self.replica).is_some_and(|ends_ms| now_ms < ends_ms)
     }
 
-    /// Returns whether the key of an ended `Lock` or `Campaign` call still has to be removed from its queue.
+    /// Returns whether the key of an ended `Lock` or `Campaign` call still has to be removed from
+    /// its queue.
     #[must_use]
     pub fn has_withdrawals(&self) -> bool {
         self.shared.claims.borrow().has_withdrawals()
@@ -387,7 +432,8 @@ impl ClientService {
         self.pending_writes
     }
 
-    /// Returns whether no budget, watcher or timer is in use. This must hold whenever no call is open.
+    /// Returns whether no budget, watcher or timer is in use. This must hold whenever no call is
+    /// open.
     #[must_use]
     pub fn holds_no_resources(&self) -> bool {
         let is_unused = |budget: &FairBudget| budget.used() == 0 && !budget.is_contended();
@@ -417,13 +463,15 @@ impl ClientService {
 
     /// Runs the handler or the stream of a call until it responds or waits.
     fn run(&mut self, id: CallId, has_time_slice: bool, now_ms: u64) {
-        let ServiceCall { is_receiving, envelope, stream, state, is_closed, .. } = self.calls.expect_mut(id);
+        let ServiceCall { is_receiving, envelope, stream, state, is_closed, .. } =
+            self.calls.expect_mut(id);
         if *is_closed {
             return self.end_with_limit(id, Ok(None), self.shared.limits.keys_per_slice, now_ms);
         }
 
         let ClientService { replica, watchers, shared, .. } = self;
-        let cx = &mut HandlerContext { replica, watchers, shared, id, state, has_time_slice, now_ms };
+        let cx =
+            &mut HandlerContext { replica, watchers, shared, id, state, has_time_slice, now_ms };
         let CallEnvelope { head, request, .. } = &**envelope;
 
         let had_stream = stream.is_some();
@@ -478,7 +526,9 @@ impl ClientService {
             Suspend::WaitForBudget(resource, amount) => {
                 let state = &mut self.calls.expect_mut(id).state;
                 let CallState { client, give_up_ms, .. } = *state;
-                // An earlier run may hold response memory, which comes last in the order of budgets. Release it, because waiting for an earlier budget while holding it could deadlock.
+                // An earlier run may hold response memory, which comes last in the order of
+                // budgets. Release it, because waiting for an earlier budget while holding it could
+                // deadlock.
                 state.permit(BudgetKind::ResponseBytes, &self.shared).charge(0);
                 let run_queue = Rc::clone(&self.run_queue);
                 let granted = move || run_queue.borrow_mut().push(client, id);
@@ -486,7 +536,9 @@ impl ClientService {
                 self.wait(id, CallWait::Budget, Some(give_up_ms), now_ms);
             }
             Suspend::Yield => self.wait(id, CallWait::TimeSlice, None, now_ms),
-            Suspend::OffloadToWorker(watchers, until_ms) => self.offload(id, watchers, until_ms, now_ms),
+            Suspend::OffloadToWorker(watchers, until_ms) => {
+                self.offload(id, watchers, until_ms, now_ms)
+            }
             Suspend::Sleep(for_ms) => self.wait(id, CallWait::Sleep, Some(now_ms + for_ms), now_ms),
             Suspend::WaitForEvent(until_ms) => {
                 self.calls.expect_mut(id).state.permits = None;
@@ -495,13 +547,15 @@ impl ClientService {
         }
     }
 
-    /// Sends the last response of a call. A large response is charged to the response budget until the client has taken it.
+    /// Sends the last response of a call. A large response is charged to the response budget until
+    /// the client has taken it.
     fn respond(&mut self, id: CallId, response: Response, now_ms: u64) {
         let bytes = response.len_bytes();
         let limits = &self.shared.limits;
         let ServiceCall { state, wait, envelope, .. } = self.calls.expect_mut(id);
 
-        // A small response ends the call at once. A call that waited for a lock stays open, so that the lock can be released if the transport cannot deliver the grant.
+        // A small response ends the call at once. A call that waited for a lock stays open, so that
+        // the lock can be released if the transport cannot deliver the grant.
         if bytes <= limits.small_response_bytes
             && envelope.request.method().row().shape != CallShape::Wait
         {
@@ -509,7 +563,8 @@ impl ClientService {
         }
 
         state.permit(BudgetKind::TxnKeys, &self.shared).charge(0);
-        // Charge the actual size. A write's response exceeds its reservation if the data grew before the write was applied.
+        // Charge the actual size. A write's response exceeds its reservation if the data grew
+        // before the write was applied.
         state.permit(BudgetKind::ResponseBytes, &self.shared).charge(bytes);
         let held = self.shared.budget(BudgetKind::ResponseBytes).held_by(state.client);
         if *wait == CallWait::Commit && held > 2 * limits.response_bytes {
@@ -527,7 +582,8 @@ impl ClientService {
         self.end_with_limit(id, result, MAX_ITEMS_FREED_INLINE, now_ms);
     }
 
-    /// Ends a call. If its stream has more than `max_items` keys or watchers to free, frees that many and continues in the next time slice.
+    /// Ends a call. If its stream has more than `max_items` keys or watchers to free, frees that
+    /// many and continues in the next time slice.
     fn end_with_limit(
         &mut self,
         id: CallId,
@@ -537,14 +593,22 @@ impl ClientService {
     ) {
         self.wait(id, CallWait::Close, None, now_ms);
 
-        if let ServiceCall { stream: Some(stream), state, is_closed, result: saved_result, .. } =
-            self.calls.expect_mut(id)
+        if let ServiceCall {
+            stream: Some(stream), state, is_closed, result: saved_result, ..
+        } = self.calls.expect_mut(id)
         {
             // If an earlier attempt to end the call ran out of time, its result takes precedence.
             result = saved_result.take().map_or(result, |saved_result| *saved_result);
             let ClientService { replica, watchers, shared, .. } = self;
-            let cx =
-                &mut HandlerContext { replica, watchers, shared, id, state, has_time_slice: false, now_ms };
+            let cx = &mut HandlerContext {
+                replica,
+                watchers,
+                shared,
+                id,
+                state,
+                has_time_slice: false,
+                now_ms,
+            };
             if !stream.free_some(max_items, cx) {
                 *is_closed = true;
                 *saved_result = Some(Box::new(result));
@@ -575,7 +639,8 @@ impl ClientService {
         self.watchers.must_scan(self.replica.store()) && self.replica.has_caught_up()
     }
 
-    /// Sets the history that the store must keep for watchers that have not read it yet. Less is kept while memory is low.
+    /// Sets the history that the store must keep for watchers that have not read it yet. Less is
+    /// kept while memory is low.
     fn keep_watched_history(&mut self) {
         let share = if self.replica.is_memory_low() { 4 } else { 1 };
         let max_bytes = self.shared.limits.watched_history_bytes / share;

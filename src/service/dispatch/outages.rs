@@ -1,16 +1,21 @@
-//! Rejects and ends calls while there is no leader, or while other members can serve them and this member cannot.
+//! Rejects and ends calls while there is no leader, or while other members can serve them and this
+//! member cannot.
 //!
-//! The replica fails its pending requests after 5 s without a majority, without a leader, or with a stalled disk. On slow machines it waits longer. The first 20 s of an election among a live majority do not count. Even in a healthy cluster, a write can fail with `OUTCOME_UNKNOWN` if its member's disk is full, or if that member has fallen far behind.
+//! The replica fails its pending requests after 5 s without a majority, without a leader, or with a
+//! stalled disk. On slow machines it waits longer. The first 20 s of an election among a live
+//! majority do not count. Even in a healthy cluster, a write can fail with `OUTCOME_UNKNOWN` if its
+//! member's disk is full, or if that member has fallen far behind.
 
-use super::{ServiceAction, ClientService};
-use crate::replica::{RequestFailure, NotReadyReason};
-use crate::service::call::{ServiceCall, CallHead, CallWait};
+use super::{ClientService, ServiceAction};
+use crate::replica::{NotReadyReason, RequestFailure};
+use crate::service::call::{CallHead, CallWait, ServiceCall};
 use crate::service::context::CallId;
 use crate::service::error::Error;
-use crate::service::methods::{Method, MethodMode, RequiredPermission, CallShape};
+use crate::service::methods::{CallShape, Method, MethodMode, RequiredPermission};
 use crate::service::user_agent::ClientQuirk;
 
-/// The maximum delay before a call is rejected because the majority is lost. With this delay, the retries of etcd's Go client last for 25 s instead of 1.4 s.
+/// The maximum delay before a call is rejected because the majority is lost. With this delay, the
+/// retries of etcd's Go client last for 25 s instead of 1.4 s.
 const REJECTION_DELAY_MS: u64 = 250;
 /// The delay of a rejection is at most the call's timeout divided by this number.
 const DEADLINE_DIVISOR: u64 = 10;
@@ -18,8 +23,14 @@ const DEADLINE_DIVISOR: u64 = 10;
 const DELAY_PERIOD_MS: u64 = 30_000;
 
 impl ClientService {
-    /// Returns the error for a call that must not be opened now. Ordinary reads and writes pass here, because the replica rejects them itself.
-    pub(super) fn rejection_at_open(&mut self, head: &CallHead, method: Method, now_ms: u64) -> Option<Error> {
+    /// Returns the error for a call that must not be opened now. Ordinary reads and writes pass
+    /// here, because the replica rejects them itself.
+    pub(super) fn rejection_at_open(
+        &mut self,
+        head: &CallHead,
+        method: Method,
+        now_ms: u64,
+    ) -> Option<Error> {
         if head.access < method.row().access {
             return Some(Error::NotAdmin);
         }
@@ -42,17 +53,21 @@ impl ClientService {
         self.replica.not_ready_reason() == Some(NotReadyReason::NoMajority)
     }
 
-    /// Ends a call that the replica did not serve and that is not retried. Chooses an error that makes the client try another member, if that can help.
+    /// Ends a call that the replica did not serve and that is not retried. Chooses an error that
+    /// makes the client try another member, if that can help.
     pub(super) fn give_up(&mut self, id: CallId, failure: RequestFailure, now_ms: u64) {
         let error = match (failure, self.replica.call_rejection()) {
             (RequestFailure::ProposalDropped, Some(reason)) => reason.into(),
-            (RequestFailure::NoLeader, _) if self.lacks_majority() => NotReadyReason::NoMajority.into(),
+            (RequestFailure::NoLeader, _) if self.lacks_majority() => {
+                NotReadyReason::NoMajority.into()
+            }
             _ => failure.into(),
         };
         self.fail(id, failure, error, now_ms);
     }
 
-    /// Ends the calls that the replica has rejected so that their clients try another member. Some are delayed and tried once more first.
+    /// Ends the calls that the replica has rejected so that their clients try another member. Some
+    /// are delayed and tried once more first.
     pub(super) fn on_rejected(&mut self, calls: Vec<CallId>, reason: NotReadyReason, now_ms: u64) {
         for id in self.expand_batches(calls) {
             self.ungroup(id, now_ms);
@@ -66,9 +81,14 @@ impl ClientService {
         }
     }
 
-    /// Returns the time until which the rejection of a call is delayed, or `None` to reject it now. The call is tried once more at that time.
+    /// Returns the time until which the rejection of a call is delayed, or `None` to reject it now.
+    /// The call is tried once more at that time.
     ///
-    /// Without a majority, every member makes etcd's Go client try another member. The client does so 100 times with hardly a pause, and then fails with an error that programs do not retry. The delay stretches these attempts. A member cannot distinguish a lost majority from being partitioned alone, where the delay only slows the failover. So the delay is short, and stops during a long outage.
+    /// Without a majority, every member makes etcd's Go client try another member. The client does
+    /// so 100 times with hardly a pause, and then fails with an error that programs do not retry.
+    /// The delay stretches these attempts. A member cannot distinguish a lost majority from being
+    /// partitioned alone, where the delay only slows the failover. So the delay is short, and stops
+    /// during a long outage.
     fn rejection_due_ms(&mut self, id: CallId, reason: NotReadyReason, now_ms: u64) -> Option<u64> {
         let call = self.calls.get_mut(id)?;
         let head = &call.envelope.head;
@@ -79,7 +99,8 @@ impl ClientService {
             && !call.is_closed;
         let is_recent = now_ms < self.replica.majority_missing_since_ms()? + DELAY_PERIOD_MS;
 
-        let allowed_ms = head.timeout_ms.map_or(u64::MAX, |timeout_ms| timeout_ms / DEADLINE_DIVISOR);
+        let allowed_ms =
+            head.timeout_ms.map_or(u64::MAX, |timeout_ms| timeout_ms / DEADLINE_DIVISOR);
         (is_retried && is_recent).then(|| call.opened_ms + REJECTION_DELAY_MS.min(allowed_ms))
     }
 
@@ -89,20 +110,26 @@ impl ClientService {
             return self.shared.claims.get_mut().on_failed(id, now_ms);
         };
         call.state.is_write_unresolved = failure == RequestFailure::OutcomeUnknown;
-        let mode = if call.wait == CallWait::ReadIndex { MethodMode::Read } else { MethodMode::Write };
+        let mode =
+            if call.wait == CallWait::ReadIndex { MethodMode::Read } else { MethodMode::Write };
         self.actions.push_back(ServiceAction::Failed(mode, failure));
         let error = error_for(&call.envelope.head, error);
         self.end(id, Err(error), now_ms);
     }
 
-    /// Ends the long-lived streams if this member cannot serve them, so that their clients move to another member. A stream with a write in flight is ended only after that write, because its client would repeat it.
+    /// Ends the long-lived streams if this member cannot serve them, so that their clients move to
+    /// another member. A stream with a write in flight is ended only after that write, because its
+    /// client would repeat it.
     pub(super) fn drain_streams_if_not_serving(&mut self, now_ms: u64) {
         let Some(reason) = self.replica.reader_rejection() else { return };
         let must_end = |call: &ServiceCall| {
             let method = call.method();
             let state = &call.state;
             let is_writing = method.row().mode == MethodMode::Write && state.is_write_unresolved;
-            is_store_stream(method) && !is_writing && !call.is_closed && call.wait != CallWait::Close
+            is_store_stream(method)
+                && !is_writing
+                && !call.is_closed
+                && call.wait != CallWait::Close
         };
 
         for id in self.find_calls(must_end) {
@@ -110,12 +137,14 @@ impl ClientService {
         }
     }
 
-    /// Detects the start of a period without a leader, and then ends the streams and reads that have etcd's `hasleader` option. Writes are left alone, and end when the replica fails them.
+    /// Detects the start of a period without a leader, and then ends the streams and reads that
+    /// have etcd's `hasleader` option. Writes are left alone, and end when the replica fails them.
     pub(super) fn check_for_outage(&mut self, now_ms: u64) {
         if self.shared.detect_outage(&self.replica, now_ms) {
             let must_end = |call: &ServiceCall| {
                 let is_stream = call.method().is_endless() && call.wait != CallWait::Close;
-                call.envelope.head.requires_leader && (is_stream || call.wait == CallWait::ReadIndex)
+                call.envelope.head.requires_leader
+                    && (is_stream || call.wait == CallWait::ReadIndex)
             };
             for id in self.find_calls(must_end) {
                 self.end(id, Err(Error::NoLeader), now_ms);
@@ -123,7 +152,8 @@ impl ClientService {
         }
     }
 
-    /// Returns the calls that match `must_end`. Batched gets are turned into calls first, so that they are included.
+    /// Returns the calls that match `must_end`. Batched gets are turned into calls first, so that
+    /// they are included.
     fn find_calls(&mut self, must_end: impl Fn(&ServiceCall) -> bool) -> Vec<CallId> {
         self.unbatch(..);
         self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect()
@@ -132,7 +162,9 @@ impl ClientService {
 
 /// Returns the form of `error` that the calling client understands.
 ///
-/// Only a lost majority has several forms. etcd's Go client fails over only on a text that omits the cause. mökv's clients display the text, so they get the cause. Other clients compare the text with etcd's "no leader".
+/// Only a lost majority has several forms. etcd's Go client fails over only on a text that omits
+/// the cause. mökv's clients display the text, so they get the cause. Other clients compare the
+/// text with etcd's "no leader".
 fn error_for(head: &CallHead, error: Error) -> Error {
     if error != Error::NotServing(NotReadyReason::NoMajority) {
         return error;
@@ -144,7 +176,8 @@ fn error_for(head: &CallHead, error: Error) -> Error {
     }
 }
 
-/// Returns whether a call lasts for as long as its client wants and depends on the store. Such a call would stall unnoticed if this member stopped applying entries.
+/// Returns whether a call lasts for as long as its client wants and depends on the store. Such a
+/// call would stall unnoticed if this member stopped applying entries.
 fn is_store_stream(method: Method) -> bool {
     method.is_endless() && method.row().permission != RequiredPermission::Public
 }

@@ -1,12 +1,15 @@
 //! Sends key changes and gets to the workers that own the keys' shards.
 //!
-//! Waking a worker costs more than a put. So changes wait in a backlog until gets need them, until the backlog is full, or for at most a second. A large revision is sent in several chunks while it is being applied.
+//! Waking a worker costs more than a put. So changes wait in a backlog until gets need them, until
+//! the backlog is full, or for at most a second. A large revision is sent in several chunks while
+//! it is being applied.
 //!
-//! The service has all keys, so it looks gets up itself if their owner is behind or has only a part of a revision. It also does so if the gets are too few to be worth waking the owner.
+//! The service has all keys, so it looks gets up itself if their owner is behind or has only a part
+//! of a revision. It also does so if the gets are too few to be worth waking the owner.
 
 use std::collections::VecDeque;
 
-use super::{ServiceAction, ClientService};
+use super::{ClientService, ServiceAction};
 use crate::service::call_id::SERVICE_EXECUTOR;
 use crate::service::shards::gets::{BatchedGet, ShardGets};
 use crate::service::shards::layout::ExecutorLayout;
@@ -14,11 +17,14 @@ use crate::service::shards::messages::ExecutorMessage;
 use crate::store::Version;
 use crate::types::Revision;
 
-/// The maximum time for which a change waits in a backlog. Until it is sent, the shard keeps the replaced value in memory.
+/// The maximum time for which a change waits in a backlog. Until it is sent, the shard keeps the
+/// replaced value in memory.
 const PUBLISH_MS: u64 = 1_000;
-/// A backlog is sent once the memory that it pins reaches [`shard_bytes`](crate::service::ClientLimits::shard_bytes) divided by this number.
+/// A backlog is sent once the memory that it pins reaches
+/// [`shard_bytes`](crate::service::ClientLimits::shard_bytes) divided by this number.
 const PINNED_DIVISOR: usize = 4;
-/// An owner counts as behind if its unprocessed changes and gets amount to more than this many time slices of work.
+/// An owner counts as behind if its unprocessed changes and gets amount to more than this many time
+/// slices of work.
 const MAX_LAG_SLICES: usize = 8;
 
 /// The service's state for each worker that owns a shard.
@@ -37,30 +43,37 @@ struct ShardOwner {
     pinned_bytes: usize,
     /// The latest revision among the changes for this owner, whether or not they were sent.
     last_revision: Revision,
-    /// The number of changes and gets that were sent to this owner, and that it has not reported as processed.
+    /// The number of changes and gets that were sent to this owner, and that it has not reported as
+    /// processed.
     unprocessed_keys: usize,
 }
 
 impl ShardOwners {
     pub(super) fn new(layout: ExecutorLayout) -> ShardOwners {
-        let all = (0..layout.executors).map(|executor| ShardOwner { executor, ..ShardOwner::default() });
+        let all =
+            (0..layout.executors).map(|executor| ShardOwner { executor, ..ShardOwner::default() });
         ShardOwners { all: all.collect(), publish_at_ms: u64::MAX }
     }
 
     pub(super) fn record_processed(&mut self, owner: usize, keys: usize) {
         let unprocessed = &mut self.all[owner].unprocessed_keys;
-        *unprocessed = unprocessed.checked_sub(keys).expect("an owner handles only what it was sent");
+        *unprocessed =
+            unprocessed.checked_sub(keys).expect("an owner handles only what it was sent");
     }
 }
 
 impl ShardOwner {
     fn publish(&mut self, actions: &mut VecDeque<ServiceAction>) {
         if !self.backlog.is_empty() {
-            debug_assert_ne!(self.executor, SERVICE_EXECUTOR, "the service's executor has no shard");
+            debug_assert_ne!(
+                self.executor, SERVICE_EXECUTOR,
+                "the service's executor has no shard"
+            );
             let changes = std::mem::take(&mut self.backlog);
             self.pinned_bytes = 0;
             self.unprocessed_keys += changes.len();
-            actions.push_back(ServiceAction::Send(self.executor, ExecutorMessage::Changes(changes)));
+            actions
+                .push_back(ServiceAction::Send(self.executor, ExecutorMessage::Changes(changes)));
         }
     }
 }
@@ -80,8 +93,12 @@ impl ClientService {
 
         if changes.is_cleared {
             for owner in &mut all[self.layout.workers()] {
-                *owner =
-                    ShardOwner { backlog: Vec::new(), pinned_bytes: 0, last_revision: Revision(0), ..*owner };
+                *owner = ShardOwner {
+                    backlog: Vec::new(),
+                    pinned_bytes: 0,
+                    last_revision: Revision(0),
+                    ..*owner
+                };
                 self.actions.push_back(ServiceAction::Send(owner.executor, ExecutorMessage::Clear));
             }
         }
@@ -112,7 +129,8 @@ impl ClientService {
         }
     }
 
-    /// Sends gets to the owner of their keys, after the changes that they must see. Looks them up in the store instead if they are few, or if the owner cannot serve them now.
+    /// Sends gets to the owner of their keys, after the changes that they must see. Looks them up
+    /// in the store instead if they are few, or if the owner cannot serve them now.
     pub(super) fn look_up(&mut self, executor: usize, mut group: ShardGets, now_ms: u64) {
         self.collect_changes(now_ms);
 
@@ -124,9 +142,11 @@ impl ClientService {
         let is_within_revision = owner.last_revision > store.revision();
 
         if executor == SERVICE_EXECUTOR || is_small || is_behind || is_within_revision {
-            let prefetch = |gets: &[BatchedGet]| store.prefetch_reads(gets.iter().map(BatchedGet::key));
+            let prefetch =
+                |gets: &[BatchedGet]| store.prefetch_reads(gets.iter().map(BatchedGet::key));
             group.look_up(prefetch, |key| store.get(key));
-            self.actions.push_back(ServiceAction::Send(group.origin(), ExecutorMessage::Found(group)));
+            self.actions
+                .push_back(ServiceAction::Send(group.origin(), ExecutorMessage::Found(group)));
         } else {
             owner.publish(&mut self.actions);
             owner.unprocessed_keys += group.gets.len();

@@ -1,28 +1,31 @@
-//! Collects the [record](crate::service::record) of each call, and passes it to the logs and to the counters of `mokv top`.
+//! Collects the [record](crate::service::record) of each call, and passes it to the logs and to the
+//! counters of `mokv top`.
 
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::{ServiceAction, ClientService};
+use super::{ClientService, ServiceAction};
 use crate::proto::mokv::v1;
 use crate::service::admission::limits::ClientLimits;
 use crate::service::auth::token::CallerCredential;
-use crate::service::call::{ServiceCall, CallEnvelope, CallHead, CallWait};
+use crate::service::call::{CallEnvelope, CallHead, CallWait, ServiceCall};
 use crate::service::call_id::CallId;
 use crate::service::error::Error;
 use crate::service::methods::{Method, MethodMode, Request, Response};
 use crate::service::record::{
-    CompactedWatches, LogReason, SpanOperation, CallRecord, CallSample, SlowCalls, KeySpan, CallSubject, CallCounters, CallTimes,
-    CallLoad, CallOutcome, is_administrative, is_admin_change, is_write,
+    CallCounters, CallLoad, CallOutcome, CallRecord, CallSample, CallSubject, CallTimes,
+    CompactedWatches, KeySpan, LogReason, SlowCalls, SpanOperation, is_admin_change,
+    is_administrative, is_write,
 };
 use crate::service::response::EncodeResponse;
-use crate::service::watchers::{LagScan, KeyWatcher};
-use crate::store::{ApplyOutcome, AuthStore, AuthError, EventFilter, StoreError};
+use crate::service::watchers::{KeyWatcher, LagScan};
+use crate::store::{ApplyOutcome, AuthError, AuthStore, EventFilter, StoreError};
 use crate::types::UserId;
 
-/// The maximum number of failed logins that are logged per second. At its default cost, bcrypt checks fewer passwords than that.
+/// The maximum number of failed logins that are logged per second. At its default cost, bcrypt
+/// checks fewer passwords than that.
 const MAX_FAILED_LOGINS: u32 = 100;
 
 /// The recording state that does not belong to a single call.
@@ -33,7 +36,8 @@ pub(super) struct CallRecorder {
     lag_scan: LagScan,
     slow: SlowCalls,
     compacted: CompactedWatches,
-    /// The total time for which committed entries have waited to be applied, not counting the period since `behind_since_ms`.
+    /// The total time for which committed entries have waited to be applied, not counting the
+    /// period since `behind_since_ms`.
     behind_ms: u64,
     behind_since_ms: Option<u64>,
     /// The current second, and the number of failed logins in it.
@@ -41,7 +45,8 @@ pub(super) struct CallRecorder {
 }
 
 impl CallRecorder {
-    /// Returns whether calls are being counted for `mokv top`. Gets and writes must then be ordinary calls, so that each is counted.
+    /// Returns whether calls are being counted for `mokv top`. Gets and writes must then be
+    /// ordinary calls, so that each is counted.
     pub(super) fn is_counting(&self) -> bool {
         self.counters.is_some()
     }
@@ -57,7 +62,11 @@ impl CallRecorder {
     }
 
     /// Adds the time since the call's current wait began to the matching part of its times.
-    pub(super) fn record_wait(&self, ServiceCall { trace, wait, .. }: &mut ServiceCall, now_ms: u64) {
+    pub(super) fn record_wait(
+        &self,
+        ServiceCall { trace, wait, .. }: &mut ServiceCall,
+        now_ms: u64,
+    ) {
         let behind_ms = self.behind_ms(now_ms);
         let store_ms = behind_ms.saturating_sub(trace.behind_ms);
         let waited_ms = now_ms.saturating_sub(trace.since_ms);
@@ -73,7 +82,8 @@ impl CallRecorder {
         let times = &mut trace.times;
         match wait {
             CallWait::ReadIndex | CallWait::Commit => {
-                // The part of the wait in which apply was behind is attributed to the store, and the rest to the quorum.
+                // The part of the wait in which apply was behind is attributed to the store, and
+                // the rest to the quorum.
                 add(&mut times.store_ms, store_ms.min(waited_ms));
                 add(&mut times.quorum_ms, waited_ms.saturating_sub(store_ms));
             }
@@ -101,7 +111,8 @@ impl CallRecorder {
         }
     }
 
-    /// Adds `usage` (calls, bytes, milliseconds and errors) to the counters of `mokv top`, if they are active.
+    /// Adds `usage` (calls, bytes, milliseconds and errors) to the counters of `mokv top`, if they
+    /// are active.
     fn count(&mut self, call: &ServiceCall, usage: [f64; 4]) {
         if let Some(counters) = &mut self.counters
             && call.method() != Method::Top
@@ -132,8 +143,8 @@ impl ClientService {
     pub(super) fn record_proposal(&mut self, id: CallId) {
         let call = self.calls.expect_mut(id);
         let method = call.method();
-        let is_logged =
-            is_admin_change(method) || self.shared.limits.audit_enabled && method.row().mode == MethodMode::Write;
+        let is_logged = is_admin_change(method)
+            || self.shared.limits.audit_enabled && method.row().mode == MethodMode::Write;
         if is_logged && call.trace.draft.is_none() {
             call.trace.draft = Some(draft_of(call, self.replica.store().auth()).into());
         }
@@ -170,7 +181,8 @@ impl ClientService {
             let call = self.calls.expect_mut(id);
             self.recorder.count(call, [0.0, 0.0, 0.0, 1.0]);
             if let Error::Overloaded(_) = error {
-                self.actions.extend(call.envelope.head.identity.clone().map(ServiceAction::RejectedWatch));
+                self.actions
+                    .extend(call.envelope.head.identity.clone().map(ServiceAction::RejectedWatch));
             }
             if self.shared.limits.audit_enabled {
                 let record = watch_record(call, &filter, &error, self.replica.store().auth());
@@ -187,16 +199,19 @@ impl ClientService {
             let auth = self.replica.store().auth();
             let record = || watch_record(call, &filter, &StoreError::Compacted.into(), auth);
 
-            if let Some((log_reason, record)) = self.recorder.compacted.add(client, now_ms, record) {
+            if let Some((log_reason, record)) = self.recorder.compacted.add(client, now_ms, record)
+            {
                 self.actions.push_back(ServiceAction::Log(log_reason, record.into()));
             }
         }
     }
 
-    /// Writes the leases that have just expired to the audit log. Only the leader does this, and not while it replays its log.
+    /// Writes the leases that have just expired to the audit log. Only the leader does this, and
+    /// not while it replays its log.
     pub(super) fn record_expiries(&mut self) {
         let replica = &mut self.replica;
-        let collects = self.shared.limits.audit_enabled && replica.is_leader() && replica.has_caught_up();
+        let collects =
+            self.shared.limits.audit_enabled && replica.is_leader() && replica.has_caught_up();
         for expiry in replica.reader().take_expiries(collects) {
             let record = CallRecord {
                 method: Method::LeaseRevoke,
@@ -232,13 +247,15 @@ impl ClientService {
         }
 
         let outcome = outcome(call, result);
-        let last_bytes = result.iter().flatten().map(EncodeResponse::len_bytes).sum::<usize>() as u64;
-        let is_error =
-            outcome != CallOutcome::Ok && (outcome != CallOutcome::Cancelled || !method.is_endless());
+        let last_bytes =
+            result.iter().flatten().map(EncodeResponse::len_bytes).sum::<usize>() as u64;
+        let is_error = outcome != CallOutcome::Ok
+            && (outcome != CallOutcome::Cancelled || !method.is_endless());
         let took_ms = if has_latency(method) { times.total_ms() } else { 0 };
         let bytes = u64::from(call.envelope.head.request_bytes) + last_bytes;
         let calls = u64::from(!call.trace.has_requests);
-        self.recorder.count(call, [calls, bytes, took_ms, is_error.into()].map(|amount| amount as f64));
+        self.recorder
+            .count(call, [calls, bytes, took_ms, is_error.into()].map(|amount| amount as f64));
 
         let mut draft_record = call.trace.draft.take();
         let auth = self.replica.store().auth();
@@ -247,11 +264,17 @@ impl ClientService {
             record.outcome = outcome;
             record.times = times;
             record.response_bytes = call.trace.response_bytes + last_bytes;
-            if is_failed_login && let CallerCredential::Password(login) = &call.envelope.head.credential {
+            if is_failed_login
+                && let CallerCredential::Password(login) = &call.envelope.head.credential
+            {
                 record.subject.facts.push(("user", login.name.clone()));
             }
-            // A name that matches no user may contain a password, so it is truncated. A change that may have been executed is exempt, because it may have just added or deleted that user.
-            if !(is_admin_change(method) && matches!(outcome, CallOutcome::Ok | CallOutcome::Unknown(_))) {
+            // A name that matches no user may contain a password, so it is truncated. A change that
+            // may have been executed is exempt, because it may have just added or deleted that
+            // user.
+            if !(is_admin_change(method)
+                && matches!(outcome, CallOutcome::Ok | CallOutcome::Unknown(_)))
+            {
                 record.subject.truncate_unknown_users(auth);
             }
             record
@@ -262,13 +285,17 @@ impl ClientService {
         }
 
         let log_reason = match outcome {
-            CallOutcome::Ok | CallOutcome::Unknown(_) if is_admin_change(method) => Some(LogReason::Change),
+            CallOutcome::Ok | CallOutcome::Unknown(_) if is_admin_change(method) => {
+                Some(LogReason::Change)
+            }
             _ if is_failed_login => {
                 self.recorder.count_failed_login(now_ms).then_some(LogReason::FailedLogin)
             }
             _ => None,
         };
-        self.actions.extend(log_reason.map(|reason| ServiceAction::Log(reason, finish(draft_record.clone()))));
+        self.actions.extend(
+            log_reason.map(|reason| ServiceAction::Log(reason, finish(draft_record.clone()))),
+        );
 
         let is_rejection = matches!(outcome, CallOutcome::Refused(_));
         if limits.audit_enabled
@@ -276,15 +303,19 @@ impl ClientService {
                 || is_administrative(&call.envelope.request)
                 || is_rejection)
         {
-            self.actions.push_back(ServiceAction::Log(LogReason::Audit, finish(draft_record.take())));
+            self.actions
+                .push_back(ServiceAction::Log(LogReason::Audit, finish(draft_record.take())));
         }
     }
 
-    /// Logs the slow calls and suppressed watches that are due, starts or stops the counters for `mokv top`, and passes this member's report to the replica.
+    /// Logs the slow calls and suppressed watches that are due, starts or stops the counters for
+    /// `mokv top`, and passes this member's report to the replica.
     pub(super) fn tick_records(&mut self, now_ms: u64) {
         if self.recorder.slow.is_due(now_ms) {
             let lines = self.recorder.slow.take(now_ms).into_iter();
-            self.actions.extend(lines.map(|(log_reason, record)| ServiceAction::Log(log_reason, record.into())));
+            self.actions.extend(
+                lines.map(|(log_reason, record)| ServiceAction::Log(log_reason, record.into())),
+            );
         }
         if let Some((log_reason, record)) = self.recorder.compacted.tick(now_ms) {
             self.actions.push_back(ServiceAction::Log(log_reason, record.into()));
@@ -295,7 +326,8 @@ impl ClientService {
             return;
         }
 
-        let counters = self.recorder.counters.get_or_insert_with(|| CallCounters::new(now_ms).into());
+        let counters =
+            self.recorder.counters.get_or_insert_with(|| CallCounters::new(now_ms).into());
         if now_ms >= counters.next_report_ms() {
             let report = counters.report(self.replica.store().auth(), now_ms);
             let watches = self.slowest_watches();
@@ -303,7 +335,8 @@ impl ClientService {
             self.replica.set_usage(
                 v1::TopResponse { watches, watch_count, ..report }.encode_to_vec().into(),
             );
-            // Recall the offloaded watch streams, so that the next report includes their progress and the bytes that they have sent.
+            // Recall the offloaded watch streams, so that the next report includes their progress
+            // and the bytes that they have sent.
             self.recall_all(now_ms);
         }
     }
@@ -312,13 +345,15 @@ impl ClientService {
     fn slowest_watches(&mut self) -> Vec<v1::TopWatch> {
         let store = self.replica.store();
         let offloaded = self.shared.offloaded.get_mut();
-        let laggards = self
-            .watchers
-            .lag_scan(&mut self.recorder.lag_scan, store.revision(), |id| offloaded.needed_by(id));
+        let laggards =
+            self.watchers.lag_scan(&mut self.recorder.lag_scan, store.revision(), |id| {
+                offloaded.needed_by(id)
+            });
         let describe = |(watcher, behind_revisions): (&KeyWatcher<CallId>, u64)| {
             let key = &watcher.filter.key;
             let range_end = &watcher.filter.range_end;
-            let sample = CallSample { key, range_end, ..sample(self.calls.get_mut(watcher.call)?)? };
+            let sample =
+                CallSample { key, range_end, ..sample(self.calls.get_mut(watcher.call)?)? };
             Some(v1::TopWatch { call: Some(sample.describe(store.auth())), behind_revisions })
         };
         laggards.into_iter().filter_map(describe).collect()
@@ -330,7 +365,8 @@ pub(super) fn is_slow(times: CallTimes, limits: &ClientLimits) -> bool {
     times.total_ms() > limits.slow_call_ms || u64::from(times.store_ms) > limits.slow_store_ms
 }
 
-/// Returns whether the duration of a call of this method reflects the server's speed. Calls of the excluded methods last as long as their client wants, or wait for members that may be down.
+/// Returns whether the duration of a call of this method reflects the server's speed. Calls of the
+/// excluded methods last as long as their client wants, or wait for members that may be down.
 fn has_latency(method: Method) -> bool {
     !method.is_endless() && !matches!(method, Method::Snapshot | Method::Overview | Method::Top)
 }
@@ -341,7 +377,8 @@ fn sample(call: &ServiceCall) -> Option<CallSample<'_>> {
     Some(CallSample { identity: source, user, method: call.method(), key: &[], range_end: &[] })
 }
 
-/// Returns the record of a call without the parts that are known only at its end: the outcome, response size and times.
+/// Returns the record of a call without the parts that are known only at its end: the outcome,
+/// response size and times.
 fn draft_of(ServiceCall { envelope, state, .. }: &ServiceCall, auth: &AuthStore) -> CallRecord {
     let CallEnvelope { head, request, .. } = &**envelope;
     CallRecord {
@@ -357,13 +394,21 @@ fn draft_of(ServiceCall { envelope, state, .. }: &ServiceCall, auth: &AuthStore)
 }
 
 /// Returns the record of a single watch that was rejected or ended with `error`.
-fn watch_record(call: &ServiceCall, filter: &EventFilter, error: &Error, auth: &AuthStore) -> CallRecord {
+fn watch_record(
+    call: &ServiceCall,
+    filter: &EventFilter,
+    error: &Error,
+    auth: &AuthStore,
+) -> CallRecord {
     let mut record = CallRecord { outcome: CallOutcome::of(error), ..draft_of(call, auth) };
-    record.subject.add_span(false, KeySpan::new(SpanOperation::Read, &filter.key, &filter.range_end));
+    record
+        .subject
+        .add_span(false, KeySpan::new(SpanOperation::Read, &filter.key, &filter.range_end));
     record
 }
 
-/// Returns the outcome to record for a call. An executed write counts as executed even if its client has cancelled the call.
+/// Returns the outcome to record for a call. An executed write counts as executed even if its
+/// client has cancelled the call.
 fn outcome(call: &ServiceCall, result: &Result<Option<Response>, Error>) -> CallOutcome {
     let state = &call.state;
     let method = call.method();
@@ -371,12 +416,16 @@ fn outcome(call: &ServiceCall, result: &Result<Option<Response>, Error>) -> Call
     match (result, &state.applied) {
         (Err(error), _) => CallOutcome::of(error),
         _ if !state.is_cancelled => CallOutcome::Ok,
-        // A cancelled read has no effect. Neither has a cancelled `Lock` or `Campaign`, because its key is removed again.
+        // A cancelled read has no effect. Neither has a cancelled `Lock` or `Campaign`, because its
+        // key is removed again.
         _ if !is_write || method.is_endless() => CallOutcome::Cancelled,
-        (_, Some(ApplyOutcome { result: Err(error), .. })) => CallOutcome::of(&Error::Store(error.clone())),
+        (_, Some(ApplyOutcome { result: Err(error), .. })) => {
+            CallOutcome::of(&Error::Store(error.clone()))
+        }
         (_, Some(_)) => CallOutcome::Ok,
         _ if call.trace.has_responded || state.executed_at.is_some() => CallOutcome::Ok,
-        // The write may still commit, or the leader may already have received the request for a membership change.
+        // The write may still commit, or the leader may already have received the request for a
+        // membership change.
         _ if state.is_write_unresolved || call.stream.is_some() && is_admin_change(method) => {
             CallOutcome::Unknown("CANCELLED")
         }

@@ -5,7 +5,9 @@ use crate::service::call::CallWait;
 use crate::service::call_id::CallId;
 
 impl ClientService {
-    /// Proposes the deferred renewals if they are due, or can share the commit of another write. They are also released if this member is stopping or has lost its leader, because their clients may have to fail over.
+    /// Proposes the deferred renewals if they are due, or can share the commit of another write.
+    /// They are also released if this member is stopping or has lost its leader, because their
+    /// clients may have to fail over.
     pub(super) fn release_due_renewals(&mut self, now_ms: u64) {
         let Some(due_ms) = self.shared.renewals.get_mut().deadline_ms() else { return };
         if now_ms >= due_ms
@@ -16,7 +18,8 @@ impl ClientService {
         }
     }
 
-    /// Proposes the deferred renewals before their stream `id` is closed. A client may send a renewal and close the stream without awaiting the response.
+    /// Proposes the deferred renewals before their stream `id` is closed. A client may send a
+    /// renewal and close the stream without awaiting the response.
     pub(super) fn release_renewals_for(&mut self, id: CallId, now_ms: u64) {
         if self.shared.renewals.get_mut().contains(id) {
             self.release_renewals(now_ms);

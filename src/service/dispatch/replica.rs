@@ -1,9 +1,10 @@
-//! Passes inputs to the replica, which the service owns, and passes the replica's results to the waiting calls.
+//! Passes inputs to the replica, which the service owns, and passes the replica's results to the
+//! waiting calls.
 
 use bytes::Bytes;
 
 use super::ClientService;
-use crate::replica::{self, ReplicaResponse, RecoveryBlocker, RecoveryPlan, Replica};
+use crate::replica::{self, RecoveryBlocker, RecoveryPlan, Replica, ReplicaResponse};
 use crate::service::call_id::CallId;
 
 impl ClientService {
@@ -23,7 +24,8 @@ impl ClientService {
         self.replica.plan_recovery(now_ms)
     }
 
-    /// Advances the replica, and passes each of its results first to `observe` and then to the waiting calls. Returns whether the driver must call this again after executing all actions.
+    /// Advances the replica, and passes each of its results first to `observe` and then to the
+    /// waiting calls. Returns whether the driver must call this again after executing all actions.
     pub fn advance(
         &mut self,
         now_ms: u64,
@@ -48,7 +50,8 @@ impl ClientService {
         self.admit_waiting(now_ms) || has_more
     }
 
-    /// Returns the next action of the replica. The driver must execute these before the actions of [`poll`](ClientService::poll).
+    /// Returns the next action of the replica. The driver must execute these before the actions of
+    /// [`poll`](ClientService::poll).
     pub fn poll_replica(&mut self) -> Option<replica::ReplicaAction> {
         self.replica.poll()
     }
@@ -59,7 +62,8 @@ impl ClientService {
         &self.replica
     }
 
-    /// Returns the replica for modification. Only the simulator uses this, to inject corruption and to act as the operator.
+    /// Returns the replica for modification. Only the simulator uses this, to inject corruption and
+    /// to act as the operator.
     pub fn tamper(&mut self) -> &mut Replica<CallId> {
         &mut self.replica
     }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{ServiceAction, ClientService};
+use super::{ClientService, ServiceAction};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::call::{CallInput, CallWait};
 use crate::service::call_id::CallId;
 use crate::service::handlers::txn_admission;
-use crate::service::offload::{RelayBatch, OffloadedWatchers, ReturnedStream};
 use crate::service::methods::Request;
+use crate::service::offload::{OffloadedWatchers, RelayBatch, ReturnedStream};
 use crate::service::shards::messages::ExecutorMessage;
 use crate::store::PREFETCH_KEYS;
 
@@ -40,26 +40,38 @@ impl ClientService {
         }
     }
 
-    /// Returns whether all workers have closed their connections, and their last inputs have arrived.
+    /// Returns whether all workers have closed their connections, and their last inputs have
+    /// arrived.
     #[must_use]
     pub fn are_workers_drained(&self) -> bool {
         self.drained_workers == self.layout.workers().len()
     }
 
     /// Hands a watch stream to the worker that has its connection, until `until_ms` at the latest.
-    pub(super) fn offload(&mut self, id: CallId, watchers: OffloadedWatchers, until_ms: u64, now_ms: u64) {
+    pub(super) fn offload(
+        &mut self,
+        id: CallId,
+        watchers: OffloadedWatchers,
+        until_ms: u64,
+        now_ms: u64,
+    ) {
         debug_assert!(!watchers.0.is_empty(), "only a stream with watches is offloaded");
 
         self.calls.expect_mut(id).state.permits = None;
         self.wait(id, CallWait::Offloaded, Some(until_ms), now_ms);
         self.shared.offloaded.get_mut().offload(id, self.watchers.scanned());
-        self.actions.push_back(ServiceAction::Send(id.executor.into(), ExecutorMessage::Lend(id, watchers)));
+        self.actions.push_back(ServiceAction::Send(
+            id.executor.into(),
+            ExecutorMessage::Lend(id, watchers),
+        ));
     }
 
-    /// Asks the worker to return an offloaded watch stream. This is called whenever a call leaves [`CallWait::Offloaded`].
+    /// Asks the worker to return an offloaded watch stream. This is called whenever a call leaves
+    /// [`CallWait::Offloaded`].
     pub(super) fn recall(&mut self, id: CallId) {
         self.shared.offloaded.get_mut().recall(id);
-        self.actions.push_back(ServiceAction::Send(id.executor.into(), ExecutorMessage::Recall(id)));
+        self.actions
+            .push_back(ServiceAction::Send(id.executor.into(), ExecutorMessage::Recall(id)));
     }
 
     pub(super) fn recall_all(&mut self, now_ms: u64) {
@@ -69,7 +81,11 @@ impl ClientService {
     }
 
     fn on_stream_returned(&mut self, id: CallId, returned: ReturnedStream, now_ms: u64) {
-        if self.calls.get_mut(id).is_some_and(|call| matches!(call.wait, CallWait::Offloaded | CallWait::Recall)) {
+        if self
+            .calls
+            .get_mut(id)
+            .is_some_and(|call| matches!(call.wait, CallWait::Offloaded | CallWait::Recall))
+        {
             self.recorder.record_response(self.calls.expect_mut(id), returned.sent_bytes);
             self.wait(id, CallWait::Credit, None, now_ms);
             if !returned.awaits_credit {
@@ -84,16 +100,19 @@ impl ClientService {
         next.is_some_and(|next| next <= self.watchers.scanned()) && self.replica.has_caught_up()
     }
 
-    /// Sends the next scanned events to the workers that have offloaded streams. Recalls all streams instead if the next revision is too large or no longer available.
+    /// Sends the next scanned events to the workers that have offloaded streams. Recalls all
+    /// streams instead if the next revision is too large or no longer available.
     pub(super) fn relay_events(&mut self, now_ms: u64) {
         let offloaded = self.shared.offloaded.get_mut();
-        let read = offloaded.read(self.replica.store(), self.watchers.scanned(), &self.shared.limits);
+        let read =
+            offloaded.read(self.replica.store(), self.watchers.scanned(), &self.shared.limits);
         let Some((events, last)) = read else {
             return self.recall_all(now_ms);
         };
         let header = ResponseHeader { revision: last.0.cast_signed(), ..self.replica.header() };
         let batch = Arc::new(RelayBatch { header, events });
-        let send = |executor| ServiceAction::Send(executor, ExecutorMessage::Events(Arc::clone(&batch)));
+        let send =
+            |executor| ServiceAction::Send(executor, ExecutorMessage::Events(Arc::clone(&batch)));
         self.actions.extend(offloaded.executors().map(send));
     }
 }

@@ -2,12 +2,13 @@
 
 use super::ClientService;
 use crate::service::admission::budget::BudgetPermit;
-use crate::service::call::{ServiceCall, CallWait};
+use crate::service::call::{CallWait, ServiceCall};
 use crate::service::call_id::CallId;
 use crate::service::error::{Error, OverloadCause};
 
 impl ClientService {
-    /// Handles the expired timer of a call or of a waiting write group. A group is split into ordinary calls, which get their own timers.
+    /// Handles the expired timer of a call or of a waiting write group. A group is split into
+    /// ordinary calls, which get their own timers.
     pub(super) fn on_timer(&mut self, id: CallId, now_ms: u64) {
         let Some(call) = self.calls.get_mut(id) else { return self.ungroup(id, now_ms) };
 
@@ -23,7 +24,9 @@ impl ClientService {
                 let lane = call.ticket.expect("a waiting write has a ticket").lane;
                 self.reject_write(id, lane, now_ms);
             }
-            CallWait::Budget if call.method().is_endless() => self.end(id, Err(Error::Stalled), now_ms),
+            CallWait::Budget if call.method().is_endless() => {
+                self.end(id, Err(Error::Stalled), now_ms)
+            }
             CallWait::Sleep => self.resume(id, now_ms),
             CallWait::Budget => self.end(id, Err(OverloadCause::Budget.into()), now_ms),
             CallWait::Credit | CallWait::Close if is_contended => {
@@ -35,7 +38,8 @@ impl ClientService {
         }
     }
 
-    /// Waits until the client takes a response. If the call holds a budget, a timer periodically checks whether other calls need it.
+    /// Waits until the client takes a response. If the call holds a budget, a timer periodically
+    /// checks whether other calls need it.
     pub(super) fn wait_for_client(&mut self, id: CallId, wait: CallWait, now_ms: u64) {
         let has_budget = self.calls.expect_mut(id).state.permits.is_some();
         self.wait(
@@ -46,7 +50,8 @@ impl ClientService {
         );
     }
 
-    /// Queues a call for its next time slice. A call that keeps a lease alive runs at once instead, so that a long queue cannot make the lease expire.
+    /// Queues a call for its next time slice. A call that keeps a lease alive runs at once instead,
+    /// so that a long queue cannot make the lease expire.
     pub(super) fn resume(&mut self, id: CallId, now_ms: u64) {
         if self.calls.expect_mut(id).method().keeps_alive() {
             self.run(id, false, now_ms);
@@ -55,7 +60,8 @@ impl ClientService {
         }
     }
 
-    /// Resumes a stream after an input from its client, if the stream is in the wait `from`. An offloaded stream is recalled instead.
+    /// Resumes a stream after an input from its client, if the stream is in the wait `from`. An
+    /// offloaded stream is recalled instead.
     pub(super) fn continue_stream(&mut self, id: CallId, from: CallWait, now_ms: u64) {
         if self.refresh_if_waiting(id, from, now_ms) {
             self.resume(id, now_ms);
@@ -64,7 +70,8 @@ impl ClientService {
         }
     }
 
-    /// Queues a stream for its next time slice if it is in the wait `from`. An offloaded stream counts as idle, but is first recalled from its worker.
+    /// Queues a stream for its next time slice if it is in the wait `from`. An offloaded stream
+    /// counts as idle, but is first recalled from its worker.
     pub(super) fn wake(&mut self, id: CallId, from: CallWait, now_ms: u64) {
         if self.refresh_if_waiting(id, from, now_ms) {
             self.wait(id, CallWait::TimeSlice, None, now_ms);
@@ -73,7 +80,8 @@ impl ClientService {
         }
     }
 
-    /// Returns whether a stream is in the wait `from`. If so, also extends its timeout, so that each response may wait as long as the first.
+    /// Returns whether a stream is in the wait `from`. If so, also extends its timeout, so that
+    /// each response may wait as long as the first.
     fn refresh_if_waiting(&mut self, id: CallId, from: CallWait, now_ms: u64) -> bool {
         let ServiceCall { wait, state, .. } = self.calls.expect_mut(id);
         if *wait == from {
@@ -86,7 +94,14 @@ impl ClientService {
     pub(super) fn wait(&mut self, id: CallId, wait: CallWait, timer_ms: Option<u64>, now_ms: u64) {
         debug_assert!(
             timer_ms.is_none()
-                || !matches!(wait, CallWait::ReadIndex | CallWait::Commit | CallWait::Job | CallWait::TimeSlice | CallWait::Recall),
+                || !matches!(
+                    wait,
+                    CallWait::ReadIndex
+                        | CallWait::Commit
+                        | CallWait::Job
+                        | CallWait::TimeSlice
+                        | CallWait::Recall
+                ),
             "this kind of wait cannot time out"
         );
 
@@ -97,7 +112,8 @@ impl ClientService {
             self.pending_writes += 1;
         }
 
-        // A write that still has its ticket was not applied: it leaves its lane, or stops counting as pending.
+        // A write that still has its ticket was not applied: it leaves its lane, or stops counting
+        // as pending.
         if let Some(ticket) = call.ticket.take() {
             let queue = &mut self.writes[ticket.lane];
             if before == CallWait::Admission {

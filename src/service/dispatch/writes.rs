@@ -1,16 +1,19 @@
-//! Passes the writes of calls to the replica when it [admits](crate::replica::Replica::admit_write) them.
+//! Passes the writes of calls to the replica when it [admits](crate::replica::Replica::admit_write)
+//! them.
 //!
-//! A write waits in its lane (`admission/writes.rs`), whatever the reason for the wait. The lanes are polled whenever the replica has advanced, because only that can free capacity.
+//! A write waits in its lane (`admission/writes.rs`), whatever the reason for the wait. The lanes
+//! are polled whenever the replica has advanced, because only that can free capacity.
 
 use super::ClientService;
 use crate::replica::{BackpressureReason, RequestFailure, WriteKind};
 use crate::service::admission::writes::{WriteLane, WriteTicket};
-use crate::service::call::{ServiceCall, CallWait};
+use crate::service::call::{CallWait, ServiceCall};
 use crate::service::call_id::CallId;
 use crate::service::context::CallWrite;
 use crate::service::error::OverloadCause;
 
-/// A larger write is counted as this size, so that several such writes fit into the largest replication window.
+/// A larger write is counted as this size, so that several such writes fit into the largest
+/// replication window.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
 
 /// An entry in the queue of a lane: a single write, or a group of writes.
@@ -48,11 +51,13 @@ impl ClientService {
         }
     }
 
-    /// Admits waiting writes while the replica has capacity. Returns whether any write was admitted.
+    /// Admits waiting writes while the replica has capacity. Returns whether any write was
+    /// admitted.
     pub(super) fn admit_waiting(&mut self, now_ms: u64) -> bool {
         let mut has_admitted = false;
 
-        // Serve the lanes round-robin. Otherwise small puts would take all memory that becomes free, and starve large ones.
+        // Serve the lanes round-robin. Otherwise small puts would take all memory that becomes
+        // free, and starve large ones.
         let mut blocked_lanes = 0;
         while blocked_lanes < WriteLane::COUNT {
             let lane = self.writes.next_lane();
@@ -67,7 +72,8 @@ impl ClientService {
         has_admitted
     }
 
-    /// Admits the next write of a lane in fair order. If the next entry is a group, admits a part of it.
+    /// Admits the next write of a lane in fair order. If the next entry is a group, admits a part
+    /// of it.
     fn admit_next(&mut self, lane: WriteLane, now_ms: u64) {
         let (client, ticket, queued) = self.writes[lane].select_next().expect("a write waits");
         if let QueuedWrite::Group(id) = *queued {
@@ -80,7 +86,8 @@ impl ClientService {
         self.admit_write(id, ticket, write, now_ms);
     }
 
-    /// Returns whether the replica admits the next write of a lane. If not, stores the reason in the lane, and may suspend the budgets of waiting puts.
+    /// Returns whether the replica admits the next write of a lane. If not, stores the reason in
+    /// the lane, and may suspend the budgets of waiting puts.
     pub(super) fn poll_capacity(&mut self, lane: WriteLane, now_ms: u64) -> bool {
         let queue = &mut self.writes[lane];
         let Err(reason) = self.replica.admit_write(lane.kind(), queue.pending_bytes(), now_ms)
@@ -89,7 +96,8 @@ impl ClientService {
         };
         queue.reason = reason;
 
-        // Only a delete may be able to free the space. It must not wait for budgets that the blocked puts hold, so they release them.
+        // Only a delete may be able to free the space. It must not wait for budgets that the
+        // blocked puts hold, so they release them.
         if matches!(reason, BackpressureReason::Memory | BackpressureReason::Snapshot) {
             while let Some(id) = self.waiting_with_budgets.pop_first() {
                 self.calls.expect_mut(id).state.suspend_permits();
@@ -101,7 +109,9 @@ impl ClientService {
     /// Ends a call whose write has waited for too long, with the reason of that wait.
     pub(super) fn reject_write(&mut self, id: CallId, lane: WriteLane, now_ms: u64) {
         let cause = match self.writes[lane].reason {
-            BackpressureReason::NoLeader => return self.give_up(id, RequestFailure::NoLeader, now_ms),
+            BackpressureReason::NoLeader => {
+                return self.give_up(id, RequestFailure::NoLeader, now_ms);
+            }
             BackpressureReason::Backlog => OverloadCause::Backlog,
             BackpressureReason::Memory => OverloadCause::Memory,
             BackpressureReason::Snapshot => OverloadCause::Snapshot,
@@ -109,7 +119,8 @@ impl ClientService {
         self.fail(id, RequestFailure::Overloaded, cause.into(), now_ms);
     }
 
-    /// Returns whether a write would probably miss its deadline, given how long `call` has already waited.
+    /// Returns whether a write would probably miss its deadline, given how long `call` has already
+    /// waited.
     pub(super) fn is_too_late(
         &self,
         lane: WriteLane,
@@ -121,7 +132,8 @@ impl ClientService {
         let Some(timeout_ms) = timeout_ms else { return false };
         let queue = &self.writes[lane];
 
-        // Under overload the queue may also form in the transport, where requests wait for their budget. That time counts too.
+        // Under overload the queue may also form in the transport, where requests wait for their
+        // budget. That time counts too.
         let open_ms = now_ms.saturating_sub(call.opened_ms);
         let waited_ms = open_ms + u64::from(request_ms);
         lane != WriteLane::Renewals
@@ -129,16 +141,24 @@ impl ClientService {
             && queue.is_too_late(waited_ms, timeout_ms.saturating_sub(open_ms), now_ms)
     }
 
-    /// Proposes a write that has reached the front of its lane, unless it would probably miss its client's deadline.
+    /// Proposes a write that has reached the front of its lane, unless it would probably miss its
+    /// client's deadline.
     fn admit_write(&mut self, id: CallId, ticket: WriteTicket, write: CallWrite, now_ms: u64) {
         let call = self.calls.get(id).expect("the call is open");
         let head = &call.envelope.head;
         if self.is_too_late(ticket.lane, call, head.timeout_ms, head.request_ms, now_ms) {
-            // Report a backlog whatever the write has waited for, because this rejection is based on the duration of commits.
-            return self.fail(id, RequestFailure::Overloaded, OverloadCause::Backlog.into(), now_ms);
+            // Report a backlog whatever the write has waited for, because this rejection is based
+            // on the duration of commits.
+            return self.fail(
+                id,
+                RequestFailure::Overloaded,
+                OverloadCause::Backlog.into(),
+                now_ms,
+            );
         }
 
-        // The call may have suspended its budgets while it waited. If other calls have taken them, run its handler again so that it queues for them.
+        // The call may have suspended its budgets while it waited. If other calls have taken them,
+        // run its handler again so that it queues for them.
         let call = self.calls.expect_mut(id);
         if !call.state.resume_permits() {
             call.state.permits = None;
@@ -158,7 +178,11 @@ impl ClientService {
         match write {
             CallWrite::Command(command) => self.replica.request_write(id, command, now_ms),
             CallWrite::EncodedTxn(user) => {
-                self.replica.request_txn(id, self.calls.expect_mut(id).envelope.txn_for_user(user), now_ms);
+                self.replica.request_txn(
+                    id,
+                    self.calls.expect_mut(id).envelope.txn_for_user(user),
+                    now_ms,
+                );
             }
         }
     }

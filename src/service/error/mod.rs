@@ -1,6 +1,8 @@
 //! Defines every error of a call, and the table that maps errors to what clients receive.
 //!
-//! A client receives a remedy for people (`message`), the cause for programs (`code`, `reason`), the time to wait before a retry, and whether the call took effect (`outcome`). A retry is safe without further checks only if the outcome is [`WriteOutcome::NotDone`].
+//! A client receives a remedy for people (`message`), the cause for programs (`code`, `reason`),
+//! the time to wait before a retry, and whether the call took effect (`outcome`). A retry is safe
+//! without further checks only if the outcome is [`WriteOutcome::NotDone`].
 
 mod quota;
 
@@ -8,20 +10,21 @@ use strum::{IntoStaticStr, VariantArray};
 
 use super::admission::limits::ClientLimits;
 use crate::escape::escape;
-use crate::replica::{RequestFailure, NotReadyReason};
+use crate::replica::{NotReadyReason, RequestFailure};
 use crate::store::{AuthError, StoreError};
-use crate::types::{MemberChangeError, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MemberChangeError};
 pub use quota::PrefixQuotaError;
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
 const RETRY_SOON: Option<u64> = Some(100);
 /// The retry delay when a server must first recover or restart, in milliseconds.
 const RETRY_LATER: Option<u64> = Some(1_000);
-/// The maximum number of bytes of a key or a name that an error message quotes. Messages must be short, because they are sent in HTTP headers.
+/// The maximum number of bytes of a key or a name that an error message quotes. Messages must be
+/// short, because they are sent in HTTP headers.
 const MAX_QUOTED_BYTES: usize = 128;
 
-/// The reason why a call failed. The name of the variant is the `reason` that clients get, and its doc comment is
-/// its text in the manual.
+/// The reason why a call failed. The name of the variant is the `reason` that clients get, and its
+/// doc comment is its text in the manual.
 #[derive(
     Clone,
     Debug,
@@ -37,9 +40,10 @@ pub enum Error {
     /// The store has refused the request.
     #[error(transparent)]
     Store(StoreError),
-    // This is `AuthError::PermissionDenied` with a text that names the user and the missing permission. The text may quote a key, so only the caller receives it.
-    /// No role of the user permits the call, or the certificate names no user. The metadata `detail` names the user
-    /// and the key, and so does the message outside etcd's API.
+    // This is `AuthError::PermissionDenied` with a text that names the user and the missing
+    // permission. The text may quote a key, so only the caller receives it.
+    /// No role of the user permits the call, or the certificate names no user. The metadata
+    /// `detail` names the user and the key, and so does the message outside etcd's API.
     #[error("{}", AuthError::PermissionDenied)]
     #[strum(serialize = "PERMISSION_DENIED")]
     Denied(String),
@@ -59,8 +63,9 @@ pub enum Error {
     /// No leader answered in time. Retry. If it lasts, see `mokv status` and the runbook.
     #[error("no leader answered in time; nothing was done. Try again shortly")]
     NoLeader,
-    /// The member knows no leader for this administrative call, or a follower got etcd's `MoveLeader`. The metadata
-    /// `leader_rpc_addr` has the leader's address, which is empty if none is known.
+    /// The member knows no leader for this administrative call, or a follower got etcd's
+    /// `MoveLeader`. The metadata `leader_rpc_addr` has the leader's address, which is empty if
+    /// none is known.
     #[error("this member does not lead; nothing was done. {}", leader_hint(.0))]
     NotLeader(String),
     /// The member lost the majority, or fell far behind, during the write.
@@ -83,8 +88,9 @@ pub enum Error {
         "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
     )]
     MemoryFull,
-    /// A put would take a prefix beyond its quota. The message names the prefix, and gives its usage to a user who may
-    /// read all of it. Delete keys there, or raise the quota with `mokv quota set`; a retry alone does not help.
+    /// A put would take a prefix beyond its quota. The message names the prefix, and gives its
+    /// usage to a user who may read all of it. Delete keys there, or raise the quota with
+    /// `mokv quota set`; a retry alone does not help.
     #[error("prefix quota exceeded: {0}")]
     PrefixQuotaExceeded(Box<PrefixQuotaError>),
     /// The server is stopping. Use another member.
@@ -96,7 +102,8 @@ pub enum Error {
     /// This member cannot serve, while others may. Use another member.
     #[error("this member cannot serve, because {0}; nothing was done. Ask another member")]
     NotServing(NotReadyReason),
-    // This is `NotServing` for a lost majority. Unlike that variant, it keeps its own text in etcd's API.
+    // This is `NotServing` for a lost majority. Unlike that variant, it keeps its own text in
+    // etcd's API.
     /// This member reaches no majority of the voters. Use another member, or see `mokv status`.
     #[error(
         "this member knows no leader, and reaches no majority of the voters; nothing was done. Ask \
@@ -104,19 +111,22 @@ pub enum Error {
     )]
     #[strum(serialize = "NOT_SERVING")]
     NoMajority,
-    /// The store has the format of an earlier release, and no leader of this release has raised it yet. Retry later.
+    /// The store has the format of an earlier release, and no leader of this release has raised it
+    /// yet. Retry later.
     #[error(
         "the store has an old format until a leader upgrades it; nothing was done. Retry later"
     )]
     NotUpgraded,
-    /// The request needs a store format that the previous release cannot read. Run `mokv upgrade finish`.
+    /// The request needs a store format that the previous release cannot read. Run
+    /// `mokv upgrade finish`.
     #[error(
         "this needs the latest store format, and the upgrade is not finalized; nothing was done. Run \
          `mokv upgrade finish` first"
     )]
     #[strum(serialize = "NOT_UPGRADED")]
     UnfinishedUpgrade,
-    /// A stale read reached a member that has not caught up since it started. Retry, or use another member.
+    /// A stale read reached a member that has not caught up since it started. Retry, or use another
+    /// member.
     #[error(
         "this member has not caught up with a leader yet, so its data may be incomplete; nothing \
          was read. Try again later, or ask another member"
@@ -128,8 +138,8 @@ pub enum Error {
          max-memory-bytes"
     )]
     BackupEnded,
-    /// During a large response or a hash, the member installed a snapshot, or lacked memory for what was
-    /// overwritten. Start again.
+    /// During a large response or a hash, the member installed a snapshot, or lacked memory for
+    /// what was overwritten. Start again.
     #[error(
         "too much was overwritten during the read, or a snapshot replaced this member's data; the \
          response is incomplete. Start again"
@@ -139,8 +149,8 @@ pub enum Error {
     /// Responses of a watch or another endless stream were not read for too long. Resume it.
     #[error("responses to this client were not read for too long; resume the stream")]
     Stalled,
-    /// A watch of a Go client has lost its permission. Create the stream's watches again; that one is refused with
-    /// the reason.
+    /// A watch of a Go client has lost its permission. Create the stream's watches again; that one
+    /// is refused with the reason.
     #[error("permission denied for a watch of this stream; create the watches again")]
     WatchRevoked,
     /// `RangeStream` neither sorts nor filters by revision. Use `Range`.
@@ -149,13 +159,13 @@ pub enum Error {
     /// Ask for a shorter lease.
     #[error("etcdserver: too large lease TTL")]
     TtlTooLarge,
-    /// The cluster has as many leases as it may have, or keeps the last tenth for users that hold few. Share leases
-    /// among keys.
+    /// The cluster has as many leases as it may have, or keeps the last tenth for users that hold
+    /// few. Share leases among keys.
     #[error("limit of {} leases reached; nothing was done. Share leases", ClientLimits::MAX_LEASES)]
     TooManyLeases,
-    /// Leases without keys take a quarter of the memory limit. With access control, only users that hold few then get
-    /// more; without it, grants fail once 3/4 of the limit is in use. Revoke the leases that are not needed;
-    /// `mokv lease list -o table` shows root whose they are.
+    /// Leases without keys take a quarter of the memory limit. With access control, only users that
+    /// hold few then get more; without it, grants fail once 3/4 of the limit is in use. Revoke the
+    /// leases that are not needed; `mokv lease list -o table` shows root whose they are.
     #[error(
         "leases without keys take a quarter of the memory limit; nothing was done. Revoke those that \
          are not needed, or raise max-memory-bytes"
@@ -214,8 +224,8 @@ pub enum Error {
     /// The client sent a password, but access control is off. Go on without a token.
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
-    /// A new cluster with `await-auth` waits for access control. Turn that on, or restore a backup if the cluster
-    /// has lost its data.
+    /// A new cluster with `await-auth` waits for access control. Turn that on, or restore a backup
+    /// if the cluster has lost its data.
     #[error(
         "this cluster has never had a key, and takes none until access control is on; nothing was \
          done. If the cluster has lost its volumes, restore a backup. Otherwise run `mokv auth \
@@ -223,7 +233,8 @@ pub enum Error {
     )]
     AwaitingAuth,
 
-    /// The call's deadline passed. The outcome is `not_done` for a read, and for a write that was not proposed yet.
+    /// The call's deadline passed. The outcome is `not_done` for a read, and for a write that was
+    /// not proposed yet.
     #[error("the call's deadline passed; {}", deadline_hint(*.0))]
     DeadlineExceeded(WriteOutcome),
     /// The client stopped reading a stream, which is incomplete. Start again.
@@ -238,8 +249,8 @@ pub enum Error {
          for less"
     )]
     Unsent,
-    /// A large delete was executed, but its keys exceed 2 GiB, the user lost a permission meanwhile, or their read
-    /// ended. Read them at the revision before the one in the message.
+    /// A large delete was executed, but its keys exceed 2 GiB, the user lost a permission
+    /// meanwhile, or their read ended. Read them at the revision before the one in the message.
     #[error(
         "the request was executed at revision {0}, but the deleted keys cannot be returned ({1}); \
          read them at the revision before it"
@@ -266,7 +277,8 @@ pub enum Error {
     /// The client broke the gRPC protocol.
     #[error("{0}. Nothing was done")]
     ProtocolViolation(String),
-    /// Ask for `""`, `liveness`, `readiness`, `startup`, `integrity` or a gRPC service of the server. Probe a starting member over HTTP, since it keeps gRPC probes waiting.
+    /// Ask for `""`, `liveness`, `readiness`, `startup`, `integrity` or a gRPC service of the
+    /// server. Probe a starting member over HTTP, since it keeps gRPC probes waiting.
     #[error(
         "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\", \
          \"integrity\" or a service of this server"
@@ -274,7 +286,8 @@ pub enum Error {
     UnknownHealthService(String),
 }
 
-/// The cause of an [`Error::Overloaded`]. The name of the variant appears in the error's metadata and in the metrics.
+/// The cause of an [`Error::Overloaded`]. The name of the variant appears in the error's metadata
+/// and in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -448,7 +461,8 @@ impl Error {
         self.properties().0
     }
 
-    /// Returns the cause as a fixed identifier for programs. It never contains text from the client.
+    /// Returns the cause as a fixed identifier for programs. It never contains text from the
+    /// client.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -520,7 +534,11 @@ impl From<AuthError> for Error {
 
 impl From<NotReadyReason> for Error {
     fn from(reason: NotReadyReason) -> Error {
-        if reason == NotReadyReason::NotAdmitted { Error::NotAMember } else { Error::NotServing(reason) }
+        if reason == NotReadyReason::NotAdmitted {
+            Error::NotAMember
+        } else {
+            Error::NotServing(reason)
+        }
     }
 }
 
@@ -595,7 +613,8 @@ fn change_code(error: MemberChangeError) -> GrpcCode {
     }
 }
 
-/// Returns the start of a key or a name in quotes. Its bytes are escaped, so that they can neither close the quotes nor control a terminal.
+/// Returns the start of a key or a name in quotes. Its bytes are escaped, so that they can neither
+/// close the quotes nor control a terminal.
 pub(super) fn quoted(text: &[u8]) -> String {
     let (start, rest) = text.split_at(text.len().min(MAX_QUOTED_BYTES));
     let ellipsis = if rest.is_empty() { "" } else { "..." };

@@ -1,4 +1,5 @@
-//! Defines the error for a write that exceeds a prefix quota, with or without the quota's usage. `denial.rs` chooses the form that a caller may see.
+//! Defines the error for a write that exceeds a prefix quota, with or without the quota's usage.
+//! `denial.rs` chooses the form that a caller may see.
 
 use bytes::Bytes;
 

@@ -1,9 +1,12 @@
-//! Handles `mokv.v1.Admin`: member status, member removal, leadership transfer, and finalizing an upgrade.
+//! Handles `mokv.v1.Admin`: member status, member removal, leadership transfer, and finalizing an
+//! upgrade.
 
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
-use crate::replica::{CapacityAlarms, ReplicaEvent, FinalizeStatus, LeaveError, MAX_SKEW_MS};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, CallStream};
+use crate::replica::{CapacityAlarms, FinalizeStatus, LeaveError, MAX_SKEW_MS, ReplicaEvent};
+use crate::service::context::{
+    CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep, Suspend,
+};
 use crate::service::error::Error;
 use crate::types::{ClusterId, NodeId};
 
@@ -22,7 +25,8 @@ pub(crate) fn status(
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
 
-    // Released clients match the end of the not-ready text, so the advice must come before the reason.
+    // Released clients match the end of the not-ready text, so the advice must come before the
+    // reason.
     let not_ready = cx.shared.not_ready_reason(cx.replica);
     let note = cx.replica.advice();
     let preface = note.as_ref().map_or_default(|text| format!("{text}; "));
@@ -61,7 +65,10 @@ pub(crate) fn status(
             .foreign_members(cx.now_ms)
             .map(|foreign| format!("{} at {}", foreign.name, foreign.addr))
             .collect(),
-        has_lasting_foreign_server: cx.replica.foreign_members(cx.now_ms).any(|foreign| foreign.is_lasting()),
+        has_lasting_foreign_server: cx
+            .replica
+            .foreign_members(cx.now_ms)
+            .any(|foreign| foreign.is_lasting()),
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
         certificate_warnings: certificate_warnings(status.id, cx),
@@ -114,8 +121,10 @@ pub(crate) fn remove(
     request: &v1::RemoveRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<v1::RemoveRequest, v1::RemoveResponse>> {
-    // A server that lost its disk rejoins with the name of its dead member entry. If two members have the name, remove the dead one.
-    let member = members_named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
+    // A server that lost its disk rejoins with the name of its dead member entry. If two members
+    // have the name, remove the dead one.
+    let member =
+        members_named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
     let member = Some(member.ok_or_else(|| Error::NoSuchMember(request.name.clone()))?);
     begin_removal(member, request.force, |_| v1::RemoveResponse {}, cx)
 }
@@ -135,22 +144,28 @@ pub(crate) fn finalize_upgrade(
     _: &v1::FinishUpgradeRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse>> {
-    // Catch up first, so that the decision uses the cluster's current members and format even if this member is behind.
+    // Catch up first, so that the decision uses the cluster's current members and format even if
+    // this member is behind.
     cx.wait_until_readable(false)?;
     Ok(HandlerReply::Stream(Box::new(FinalizeUpgradeStream { was_requested: false })))
 }
 
 /// Asks the leader to finalize the upgrade, and waits until this member has applied that.
 struct FinalizeUpgradeStream {
-    /// True once the request was sent to the leader. The upgrade may then be in the log, so a later failure has an unknown outcome.
+    /// True once the request was sent to the leader. The upgrade may then be in the log, so a later
+    /// failure has an unknown outcome.
     was_requested: bool,
 }
 
 impl CallStream<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse> for FinalizeUpgradeStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<v1::FinishUpgradeResponse>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<v1::FinishUpgradeResponse>> {
         let state = cx.replica.finalize_upgrade(cx.now_ms);
         let blocked_by = |ids: Vec<NodeId>, problem: &str| {
-            let members = cx.replica.servers().into_iter().filter(|server| ids.contains(&server.id));
+            let members =
+                cx.replica.servers().into_iter().filter(|server| ids.contains(&server.id));
             let names = Vec::from_iter(members.map(|member| member.name)).join(", ");
             Error::Refused(format!("cannot finish the upgrade: {problem}: {names}"))
         };
@@ -176,7 +191,11 @@ impl CallStream<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse> for Finaliz
 
 /// Returns the members with this name or id.
 fn members_named(name: &str, cx: &HandlerContext<'_>) -> impl Iterator<Item = NodeId> {
-    cx.replica.servers().into_iter().filter(|server| server.has_name_or_id(name)).map(|server| server.id)
+    cx.replica
+        .servers()
+        .into_iter()
+        .filter(|server| server.has_name_or_id(name))
+        .map(|server| server.id)
 }
 
 /// Returns the error for a call that only the leader serves.
@@ -185,7 +204,8 @@ pub(crate) fn not_leader(cx: &HandlerContext<'_>) -> Suspend {
     Error::NotLeader(leader.map_or_default(|server| server.rpc_addr)).into()
 }
 
-/// Starts the removal of `member`, or of this server if it is `None`. The request is repeated for as long as the client waits. With `is_forced`, fewer than `min-voters` voters may remain.
+/// Starts the removal of `member`, or of this server if it is `None`. The request is repeated for
+/// as long as the client waits. With `is_forced`, fewer than `min-voters` voters may remain.
 pub(crate) fn begin_removal<Q, R: 'static>(
     member: Option<NodeId>,
     is_forced: bool,
@@ -201,7 +221,8 @@ pub(crate) fn begin_removal<Q, R: 'static>(
     }
 }
 
-/// Repeats the request for a removal until the member is gone. The request is withdrawn if the call ends earlier.
+/// Repeats the request for a removal until the member is gone. The request is withdrawn if the call
+/// ends earlier.
 struct RemovalStream<R> {
     member: Option<NodeId>,
     is_forced: bool,

@@ -1,22 +1,24 @@
-//! Handles `etcdserverpb.Auth`: logins, users and roles. `guard.rs` checks the caller before these handlers run.
+//! Handles `etcdserverpb.Auth`: logins, users and roles. `guard.rs` checks the caller before these
+//! handlers run.
 
 use bytes::Bytes;
 
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
+use crate::service::auth::failed_logins::LoginDigest;
 use crate::service::auth::login::BasicLogin;
 use crate::service::auth::password::{
-    AuthJob, AuthJobResult, MAX_PASSWORD_BYTES, AuthTask, decode_hash, significant_bytes,
+    AuthJob, AuthJobResult, AuthTask, MAX_PASSWORD_BYTES, decode_hash, significant_bytes,
 };
-use crate::service::auth::failed_logins::LoginDigest;
 use crate::service::auth::token::AuthCache;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, BudgetKind};
+use crate::service::context::{BudgetKind, HandlerContext, HandlerResult, Suspend};
 use crate::service::error::{Error, OverloadCause};
-use crate::store::{AuthStore, AuthError, ROOT, check_change};
-use crate::types::{AuthChange, Command, AuthUser, UserId};
+use crate::store::{AuthError, AuthStore, ROOT, check_change};
+use crate::types::{AuthChange, AuthUser, Command, UserId};
 
-/// This many wrong passwords since the queue of password checks was last empty count as a flood, not as typing errors.
+/// This many wrong passwords since the queue of password checks was last empty count as a flood,
+/// not as typing errors.
 const WRONG_PASSWORD_FLOOD: u64 = 3;
 
 /// Defines handlers that commit one change of users or roles, and respond with only a header.
@@ -68,7 +70,9 @@ pub(crate) fn status(
 
 /// Verifies a name and password, and returns a token.
 ///
-/// This also works without a leader, so that the data of a cluster that has lost its quorum can be saved. If access control is off, it fails with an error that makes clients continue without a token.
+/// This also works without a leader, so that the data of a cluster that has lost its quorum can be
+/// saved. If access control is off, it fails with an error that makes clients continue without a
+/// token.
 pub(crate) fn authenticate(
     request: &pb::AuthenticateRequest,
     cx: &mut HandlerContext<'_>,
@@ -103,7 +107,8 @@ pub(crate) fn authenticate(
     Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token })
 }
 
-/// Caches the result of a password check, even if the client has given up meanwhile. Otherwise a client whose deadline is shorter than one bcrypt hash could never log in.
+/// Caches the result of a password check, even if the client has given up meanwhile. Otherwise a
+/// client whose deadline is shorter than one bcrypt hash could never log in.
 pub(crate) fn cache_login_result(
     name: &str,
     password: &[u8],
@@ -124,14 +129,17 @@ pub(crate) fn cache_login_result(
     }
 }
 
-/// Returns the user who can log in under `name`, and the hash to compare the password with. If there is no such user, returns root's hash, so that an unknown name takes as long to reject as a wrong password.
+/// Returns the user who can log in under `name`, and the hash to compare the password with. If
+/// there is no such user, returns root's hash, so that an unknown name takes as long to reject as a
+/// wrong password.
 fn stored_hash(name: &str, auth: &AuthStore) -> (Option<UserId>, Bytes) {
     let user = auth.user(name).filter(|user| !user.password.is_empty());
     let hash = user.or(auth.user(ROOT)).map_or_default(|user| user.password.clone());
     (user.map(|user| UserId(user.id)), hash)
 }
 
-/// Waits until the `Basic` password of a connection is verified. Does nothing if access control is off.
+/// Waits until the `Basic` password of a connection is verified. Does nothing if access control is
+/// off.
 pub(crate) fn log_in(
     login: &BasicLogin,
     request_bytes: usize,
@@ -140,7 +148,8 @@ pub(crate) fn log_in(
 ) -> HandlerResult<()> {
     let auth = cx.replica.store().auth();
     if auth.is_enabled() && login.user(auth).is_none() {
-        // During a flood of wrong passwords, reject a large request. While queued, it would hold the request budget that the large requests of all users need.
+        // During a flood of wrong passwords, reject a large request. While queued, it would hold
+        // the request budget that the large requests of all users need.
         if request_bytes > cx.shared.limits.small_request_bytes
             && cx.state.job_result.is_none()
             && cx.shared.wrong_passwords.get() >= WRONG_PASSWORD_FLOOD
@@ -149,7 +158,9 @@ pub(crate) fn log_in(
             return Err(Error::Overloaded(OverloadCause::Logins).into());
         }
 
-        // Another member may already have confirmed a new user or password, so catch up first. A stale read catches up only after the check has failed, as with a token, because this member's leader may just have been lost.
+        // Another member may already have confirmed a new user or password, so catch up first. A
+        // stale read catches up only after the check has failed, as with a token, because this
+        // member's leader may just have been lost.
         cx.wait_until_readable(is_stale)?;
         let user = verify_password(&login.name, &login.password, cx);
         if matches!(user, Err(Suspend::Fail(_))) && cx.has_leader() && !cx.state.has_read_index {
@@ -159,7 +170,8 @@ pub(crate) fn log_in(
         login.set_verified(user?);
     }
 
-    // Release the permit in any case: this call may have queued for it while another call verified the same password.
+    // Release the permit in any case: this call may have queued for it while another call verified
+    // the same password.
     cx.release(BudgetKind::PasswordJobs);
     Ok(())
 }
@@ -213,7 +225,8 @@ pub(crate) fn user_list(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<pb::AuthUserListResponse> {
     prepare_list(cx)?;
-    let mut users: Vec<_> = cx.replica.store().auth().users().map(|user| user.name.clone()).collect();
+    let mut users: Vec<_> =
+        cx.replica.store().auth().users().map(|user| user.name.clone()).collect();
     users.sort_unstable();
     Ok(pb::AuthUserListResponse { header: Some(cx.replica.header()), users })
 }
@@ -260,8 +273,13 @@ fn commit(
     Ok(Some(header))
 }
 
-/// Verifies the password of the user `name`, and returns that user. Waits for a bcrypt job unless the result is cached.
-fn verify_password(name: &str, password: &[u8], cx: &mut HandlerContext<'_>) -> HandlerResult<UserId> {
+/// Verifies the password of the user `name`, and returns that user. Waits for a bcrypt job unless
+/// the result is cached.
+fn verify_password(
+    name: &str,
+    password: &[u8],
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<UserId> {
     let (user, hash) = stored_hash(name, cx.replica.store().auth());
     let compared = cx.state.job_result.as_ref().filter(|result| result.is_comparison);
     if let Some(result) = compared.filter(|result| result.hash == hash) {
@@ -273,7 +291,9 @@ fn verify_password(name: &str, password: &[u8], cx: &mut HandlerContext<'_>) -> 
     if cx.shared.budget(BudgetKind::PasswordJobs).used() == 0 {
         cx.shared.wrong_passwords.set(0);
     }
-    // A password with a cached result also waits in the queue. Otherwise quick responses would let an attacker confirm guesses at any rate. That includes failed passwords, which may be a typo of the real one, or the user's next password.
+    // A password with a cached result also waits in the queue. Otherwise quick responses would let
+    // an attacker confirm guesses at any rate. That includes failed passwords, which may be a typo
+    // of the real one, or the user's next password.
     cx.reserve(BudgetKind::PasswordJobs, 1)?;
 
     let attempt = LoginDigest::new(name, password, cx.replica.store().auth());
@@ -284,11 +304,18 @@ fn verify_password(name: &str, password: &[u8], cx: &mut HandlerContext<'_>) -> 
 
     let tokens = cx.shared.auth_cache.borrow();
     let known = user.filter(|user| tokens.is_password_cached(*user, &hash, password));
-    known.ok_or_else(|| Suspend::WaitForJob(AuthJob(Box::new(AuthTask::Verify { password: password.into(), hash }))))
+    known.ok_or_else(|| {
+        Suspend::WaitForJob(AuthJob(Box::new(AuthTask::Verify { password: password.into(), hash })))
+    })
 }
 
-/// Returns the bcrypt hash of a new password. Waits for a hashing job, unless the client has sent the hash itself.
-fn hash_password(password: &str, hashed: &str, cx: &mut HandlerContext<'_>) -> HandlerResult<Bytes> {
+/// Returns the bcrypt hash of a new password. Waits for a hashing job, unless the client has sent
+/// the hash itself.
+fn hash_password(
+    password: &str,
+    hashed: &str,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<Bytes> {
     if password.is_empty() && !hashed.is_empty() {
         return Ok(decode_hash(hashed)?);
     }
@@ -296,14 +323,16 @@ fn hash_password(password: &str, hashed: &str, cx: &mut HandlerContext<'_>) -> H
         return Err(AuthError::LongPassword.into());
     }
 
-    // Ignore the result of a comparison: it comes from this call's own login, and holds the caller's hash.
+    // Ignore the result of a comparison: it comes from this call's own login, and holds the
+    // caller's hash.
     let made = cx.state.job_result.as_ref().filter(|result| !result.is_comparison);
     let hash = made.map(|result| result.hash.clone());
     let cost = cx.shared.limits.bcrypt_cost;
     hash.ok_or_else(|| start_job(AuthTask::Hash { password: password.into(), cost }, cx))
 }
 
-/// Returns a new random key for signing tokens. Waits for a job, because the service has no secret randomness.
+/// Returns a new random key for signing tokens. Waits for a job, because the service has no secret
+/// randomness.
 fn new_key(cx: &mut HandlerContext<'_>) -> HandlerResult<Bytes> {
     let key = cx.state.job_result.as_ref().map(|result| result.key.clone());
     key.ok_or_else(|| start_job(AuthTask::MakeKey, cx))
@@ -311,5 +340,7 @@ fn new_key(cx: &mut HandlerContext<'_>) -> HandlerResult<Bytes> {
 
 /// Returns the wait that runs `task` as a job, or the wait for a job permit if none is free.
 fn start_job(task: AuthTask, cx: &mut HandlerContext<'_>) -> Suspend {
-    cx.reserve(BudgetKind::PasswordJobs, 1).err().unwrap_or(Suspend::WaitForJob(AuthJob(Box::new(task))))
+    cx.reserve(BudgetKind::PasswordJobs, 1)
+        .err()
+        .unwrap_or(Suspend::WaitForJob(AuthJob(Box::new(task))))
 }

@@ -1,16 +1,21 @@
 //! Handles `etcdserverpb.Maintenance/Snapshot`: sends the store as a file, followed by its SHA-256.
 //!
-//! mökv's client gets a snapshot like those that members write to their disks (`storage/snapshot`), in the latest format that both sides support. All other clients get a database file in etcd's format (`backup/etcd`).
+//! mökv's client gets a snapshot like those that members write to their disks (`storage/snapshot`),
+//! in the latest format that both sides support. All other clients get a database file in etcd's
+//! format (`backup/etcd`).
 
 use crate::backup::etcd::EtcdEncoder;
-use crate::backup::{ETCD_STORAGE_VERSION, BackupEncoder, BackupWriter};
+use crate::backup::{BackupEncoder, BackupWriter, ETCD_STORAGE_VERSION};
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::{Error, OverloadCause};
 use crate::store::{ReaderKind, StoreView};
-use crate::types::{StoreFormat, SnapshotMeta};
+use crate::types::{SnapshotMeta, StoreFormat};
 
-/// Starts a backup. This works without a leader, so that the data of a cluster that has lost its quorum can be saved.
+/// Starts a backup. This works without a leader, so that the data of a cluster that has lost its
+/// quorum can be saved.
 pub(crate) fn snapshot(
     _: &SnapshotRequest,
     cx: &mut HandlerContext<'_>,
@@ -26,8 +31,10 @@ pub(crate) fn snapshot(
         return Err(cx.sleep_or_fail(Error::Refused(advice.to_owned())));
     }
 
-    // For etcd's format, use a store format without quotas, because etcd's database cannot hold them.
-    let opened = cx.replica.open_snapshot(ReaderKind::Backup, format.unwrap_or(StoreFormat::OLDEST_SERVED));
+    // For etcd's format, use a store format without quotas, because etcd's database cannot hold
+    // them.
+    let opened =
+        cx.replica.open_snapshot(ReaderKind::Backup, format.unwrap_or(StoreFormat::OLDEST_SERVED));
     let Some((view, snapshot)) = opened else {
         return Err(cx.sleep_or_fail(Error::Overloaded(OverloadCause::LargeWrite)));
     };
@@ -81,7 +88,12 @@ impl CallStream<SnapshotRequest, SnapshotResponse> for BackupStream {
                 len_bytes.unwrap_or(self.payload_bytes).saturating_sub(self.sent_bytes);
             let header = Some(self.header);
             let version = version.to_owned();
-            return Ok(StreamStep::More(SnapshotResponse { header, remaining_bytes, blob, version }));
+            return Ok(StreamStep::More(SnapshotResponse {
+                header,
+                remaining_bytes,
+                blob,
+                version,
+            }));
         } else if self.has_pages {
             let page = store.next_page(&mut self.view, part_bytes).ok_or(Error::BackupEnded)?;
             if !store.verify(&page) {
@@ -90,8 +102,10 @@ impl CallStream<SnapshotRequest, SnapshotResponse> for BackupStream {
             }
             self.has_pages = !page.is_last;
             self.file.push(page);
-        } else if matches!(self.file.encoder, BackupEncoder::Etcd(_)) && !store.is_open(&self.view) {
-            // The store has closed the view, so it no longer accounts for the memory of the versions that the encoder holds.
+        } else if matches!(self.file.encoder, BackupEncoder::Etcd(_)) && !store.is_open(&self.view)
+        {
+            // The store has closed the view, so it no longer accounts for the memory of the
+            // versions that the encoder holds.
             return Err(Error::BackupEnded.into());
         } else if !self.file.finish_some(part_bytes) {
             return Ok(StreamStep::End);

@@ -1,22 +1,30 @@
-//! Handles `mokv.v1.Admin/Browse`: lists keys as folders, searches their names, and finds the queues of locks.
+//! Handles `mokv.v1.Admin/Browse`: lists keys as folders, searches their names, and finds the
+//! queues of locks.
 //!
-//! Folder sizes and searches require visiting every key. A time slice visits few keys, and a call gets a limited number of time slices. The client continues at the response's `next` key, and adds up the partial results of a folder.
+//! Folder sizes and searches require visiting every key. A time slice visits few keys, and a call
+//! gets a limited number of time slices. The client continues at the response's `next` key, and
+//! adds up the partial results of a folder.
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::Error;
-use crate::store::{INDEX_BYTES, VersionFields, QuotaUse, UserPermissions, RangeScan, KeyAccess, Version};
+use crate::store::{
+    INDEX_BYTES, KeyAccess, QuotaUse, RangeScan, UserPermissions, Version, VersionFields,
+};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The number of entries in a response if the request sets no limit.
 const DEFAULT_ENTRIES: usize = 200;
 /// The most entries of a response.
 const MAX_ENTRIES: usize = 8192;
-/// A response is full once its names total this many bytes for each entry that the request's limit allows.
+/// A response is full once its names total this many bytes for each entry that the request's limit
+/// allows.
 const TEXT_BYTES_PER_ENTRY: usize = 128;
 /// The bytes of names that a response may always have, however small the request's limit is.
 const MIN_TEXT_BYTES: usize = 32 << 10;
@@ -46,7 +54,8 @@ pub(crate) fn browse(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<BrowseRequest, BrowseResponse>> {
     let malformed = |text: String| Suspend::from(Error::MalformedMessage(text));
-    let grouping = Grouping::try_from(request.grouping).map_err(|error| malformed(error.to_string()))?;
+    let grouping =
+        Grouping::try_from(request.grouping).map_err(|error| malformed(error.to_string()))?;
     if request.search.len() > MAX_SEARCH_BYTES {
         return Err(malformed(format!("a search has at most {MAX_SEARCH_BYTES} bytes")));
     }
@@ -55,8 +64,10 @@ pub(crate) fn browse(
     }
 
     cx.wait_until_readable(request.stale)?;
-    let quotas = if request.with_quotas { overlapping_quotas(&request.prefix, cx)? } else { Vec::new() };
-    let quota_bytes: usize = quotas.iter().map(|quota| size_of_val(quota) + quota.prefix.len()).sum();
+    let quotas =
+        if request.with_quotas { overlapping_quotas(&request.prefix, cx)? } else { Vec::new() };
+    let quota_bytes: usize =
+        quotas.iter().map(|quota| size_of_val(quota) + quota.prefix.len()).sum();
 
     let limit =
         if request.limit == 0 { DEFAULT_ENTRIES } else { MAX_ENTRIES.min(request.limit as usize) };
@@ -102,7 +113,8 @@ impl CallStream<BrowseRequest, BrowseResponse> for BrowseStream {
         cx.wait_until_caught_up()?;
         let store = cx.replica.store();
         let max_work = cx.shared.limits.keys_per_slice;
-        let is_complete = store.scan(&mut self.scan, max_work, |version| self.listing.add(version))?;
+        let is_complete =
+            store.scan(&mut self.scan, max_work, |version| self.listing.add(version))?;
         self.slice_count += 1;
         if !is_complete && !self.listing.is_full && self.slice_count < MAX_SLICES {
             return Err(Suspend::Yield);
@@ -115,7 +127,8 @@ impl CallStream<BrowseRequest, BrowseResponse> for BrowseStream {
             history_bytes: store.history_bytes() as u64,
             quotas: std::mem::take(&mut self.quotas),
         };
-        // The call has already reserved at least this amount, so this only shrinks the reservation and never waits.
+        // The call has already reserved at least this amount, so this only shrinks the reservation
+        // and never waits.
         cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
         Ok(StreamStep::Last(response))
     }
@@ -136,7 +149,8 @@ struct BrowseEntries {
 }
 
 impl BrowseEntries {
-    /// Adds a key to its entry. Returns false if the key needs a new entry and the response is full.
+    /// Adds a key to its entry. Returns false if the key needs a new entry and the response is
+    /// full.
     fn add(&mut self, version: &Version) -> bool {
         let item = version.fields();
         let Some((name, is_folder)) = self.entry_of(&item) else { return true };
@@ -152,7 +166,8 @@ impl BrowseEntries {
             self.entries.push(BrowseEntry { name, is_folder, ..BrowseEntry::default() });
         }
 
-        // An entry shows the details of its oldest key. In the queue of a lock, that key holds the lock.
+        // An entry shows the details of its oldest key. In the queue of a lock, that key holds the
+        // lock.
         let entry = self.entries.last_mut().expect("the key has an entry");
         if entry.keys == 0 || item.created.0 < entry.create_revision {
             entry.create_revision = item.created.0;
@@ -178,7 +193,8 @@ impl BrowseEntries {
         Some(name.windows(separator.len()).position(is_separator)? + separator.len())
     }
 
-    /// Returns the name of the entry that a key belongs to, and whether that entry is a folder. Returns `None` to omit the key.
+    /// Returns the name of the entry that a key belongs to, and whether that entry is a folder.
+    /// Returns `None` to omit the key.
     fn entry_of<'a>(&self, item: &VersionFields<'a>) -> Option<(&'a [u8], bool)> {
         let key = item.key;
         let search = &self.search[..];
@@ -206,15 +222,20 @@ impl BrowseEntries {
     }
 }
 
-/// Returns the quotas that cover any key with `prefix`. A quota's usage reveals information on all its keys, so a quota is omitted unless the caller may read all of them.
-pub(super) fn overlapping_quotas(prefix: &[u8], cx: &HandlerContext<'_>) -> HandlerResult<Vec<BrowseQuota>> {
+/// Returns the quotas that cover any key with `prefix`. A quota's usage reveals information on all
+/// its keys, so a quota is omitted unless the caller may read all of them.
+pub(super) fn overlapping_quotas(
+    prefix: &[u8],
+    cx: &HandlerContext<'_>,
+) -> HandlerResult<Vec<BrowseQuota>> {
     let permissions = cx.permissions()?;
     let quotas = cx.replica.store().quotas();
     if quotas.len() > FEW_QUOTAS {
         cx.wait_for_time_slice()?;
     }
 
-    let overlaps = |quota: &&QuotaUse| quota.prefix.starts_with(prefix) || prefix.starts_with(&quota.prefix);
+    let overlaps =
+        |quota: &&QuotaUse| quota.prefix.starts_with(prefix) || prefix.starts_with(&quota.prefix);
     let is_readable = |quota: &&QuotaUse| may_see_quota(permissions, quota);
     let describe = |quota: &QuotaUse| BrowseQuota {
         prefix: quota.prefix.clone(),
@@ -224,8 +245,12 @@ pub(super) fn overlapping_quotas(prefix: &[u8], cx: &HandlerContext<'_>) -> Hand
     Ok(quotas.iter().filter(overlaps).filter(is_readable).map(describe).collect())
 }
 
-/// Returns whether a caller may read all keys that a quota counts. Its usage reveals the sizes of their values.
-pub(in crate::service) fn may_see_quota(permissions: UserPermissions<'_>, quota: &QuotaUse) -> bool {
+/// Returns whether a caller may read all keys that a quota counts. Its usage reveals the sizes of
+/// their values.
+pub(in crate::service) fn may_see_quota(
+    permissions: UserPermissions<'_>,
+    quota: &QuotaUse,
+) -> bool {
     let request = BrowseRequest { prefix: quota.prefix.clone(), ..BrowseRequest::default() };
     let [key, end] = bounds(&request);
     permissions.check(KeyAccess::Read, &key, &end).is_ok()

@@ -1,27 +1,33 @@
 //! Sends a response that contains large ranges in chunks, over many time slices.
 //!
-//! In protobuf, the length of a message precedes its fields, also for a nested message. So the response is first measured from its end to its start, and then sent. Its *outline* lists the encoded fields and the ranges that are still to be read:
+//! In protobuf, the length of a message precedes its fields, also for a nested message. So the
+//! response is first measured from its end to its start, and then sent. Its *outline* lists the
+//! encoded fields and the ranges that are still to be read:
 //!
 //! ```text
 //!   measure, last item first:   collect a range ──> divide it into fragments ──> keep or drop them
 //!   send, first item first:     read a dropped range again ──> join fragments into a chunk
 //! ```
 //!
-//! Only the first range and a limited number of other keys stay in memory after measuring. So a transaction needs about the memory of its largest range, however many ranges it has. The caller must [hold](crate::store::RevisionHold) the versions meanwhile, so that the second read returns the same keys.
+//! Only the first range and a limited number of other keys stay in memory after measuring. So a
+//! transaction needs about the memory of its largest range, however many ranges it has. The caller
+//! must [hold](crate::store::RevisionHold) the versions meanwhile, so that the second read returns
+//! the same keys.
 
 use std::collections::VecDeque;
 
 use prost::Message;
 
 use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, BudgetKind};
-use crate::service::response::{MessageFragment, KVS, KeyValues, MessageChunk};
+use crate::service::context::{BudgetKind, HandlerContext, HandlerResult, StreamStep, Suspend};
+use crate::service::response::{KVS, KeyValues, MessageChunk, MessageFragment};
 use crate::store::{MAX_RANGE_BYTES, RangeRead, StoreError};
 use crate::types::Revision;
 
 /// The memory that one collected version of a sorted range takes, without its key and value.
 pub(super) const COLLECTED_BYTES: usize = 48;
-/// Ranges after the first stay in memory while the kept keys total at most this many time slices of work. Other ranges are dropped and read again.
+/// Ranges after the first stay in memory while the kept keys total at most this many time slices of
+/// work. Other ranges are dropped and read again.
 const KEPT_SLICES: usize = 16;
 
 /// An element of a response's outline, whose encoded size is not known yet.
@@ -35,7 +41,8 @@ pub(super) enum OutlineItem {
     Keys(RangeKeys),
 }
 
-/// The keys of a range, encoded as the repeated field `tag`. If `tag` is [`KVS`], the other fields of a `RangeResponse` are added too.
+/// The keys of a range, encoded as the repeated field `tag`. If `tag` is [`KVS`], the other fields
+/// of a `RangeResponse` are added too.
 pub(super) struct RangeKeys {
     pub(super) tag: u8,
     pub(super) request: RangeRequest,
@@ -48,11 +55,13 @@ enum MeasuredItem {
     Dropped(RangeKeys),
 }
 
-/// The state of the range that is currently being collected from the store, or divided into fragments.
+/// The state of the range that is currently being collected from the store, or divided into
+/// fragments.
 struct RangeInProgress {
     tag: u8,
     reading: RangeRead,
-    /// True if the fragments stay in memory until they are sent. `None` while the range is still being collected.
+    /// True if the fragments stay in memory until they are sent. `None` while the range is still
+    /// being collected.
     is_kept: Option<bool>,
     fragments: Vec<MessageFragment>,
     len_bytes: usize,
@@ -79,7 +88,8 @@ pub(super) struct ChunkedResponse {
     measured: VecDeque<MeasuredItem>,
     /// The total size of the elements that are measured so far.
     len_bytes: usize,
-    /// For each nested message whose end but not start has been measured, the value of `len_bytes` at its end.
+    /// For each nested message whose end but not start has been measured, the value of `len_bytes`
+    /// at its end.
     message_ends: Vec<usize>,
     /// The number of keys in the ranges that stay in memory.
     kept_keys: usize,
@@ -89,10 +99,12 @@ pub(super) struct ChunkedResponse {
     copied_bytes: usize,
 }
 
-/// Returns an upper bound for the memory of a chunked response, for use before the sizes of its ranges are known.
+/// Returns an upper bound for the memory of a chunked response, for use before the sizes of its
+/// ranges are known.
 pub(super) fn max_memory_bytes(cx: &HandlerContext<'_>) -> usize {
     let limits = &cx.shared.limits;
-    limits.chunk_bytes + (cx.replica.store().len() + KEPT_SLICES * limits.keys_per_slice) * COLLECTED_BYTES
+    limits.chunk_bytes
+        + (cx.replica.store().len() + KEPT_SLICES * limits.keys_per_slice) * COLLECTED_BYTES
 }
 
 impl RangeInProgress {
@@ -109,17 +121,23 @@ impl ChunkedResponse {
     /// Creates the chunked `RangeResponse` for a range whose versions are all collected.
     pub(super) fn of_range(reading: RangeRead, header: ResponseHeader) -> ChunkedResponse {
         let kept_keys = reading.result_count();
-        let read = Some(RangeInProgress { is_kept: Some(true), ..RangeInProgress::new(KVS, reading) });
+        let read =
+            Some(RangeInProgress { is_kept: Some(true), ..RangeInProgress::new(KVS, reading) });
         ChunkedResponse { header, read, kept_keys, ..ChunkedResponse::default() }
     }
 
-    /// Returns whether the first chunk has been sent. From then on, the response cannot be restarted.
+    /// Returns whether the first chunk has been sent. From then on, the response cannot be
+    /// restarted.
     pub(super) fn is_sending(&self) -> bool {
         self.phase == ResponsePhase::Sending
     }
 
-    /// Does one time slice of work, and returns the next chunk if it is ready. The caller must hold the versions.
-    pub(super) fn next<M>(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<M>>> {
+    /// Does one time slice of work, and returns the next chunk if it is ready. The caller must hold
+    /// the versions.
+    pub(super) fn next<M>(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<MessageChunk<M>>> {
         let limits = &cx.shared.limits;
         let mut left = limits.keys_per_slice;
         while let Some(work) = self.prepare(left, cx)? {
@@ -139,10 +157,9 @@ impl ChunkedResponse {
 
         let mut fragments = Vec::new();
         let mut bytes = 0;
-        while let Some(MeasuredItem::Kept(fragment)) = self
-            .measured
-            .pop_front_if(|item| matches!(item, MeasuredItem::Kept(_)) && bytes <= limits.chunk_bytes / 2)
-        {
+        while let Some(MeasuredItem::Kept(fragment)) = self.measured.pop_front_if(|item| {
+            matches!(item, MeasuredItem::Kept(_)) && bytes <= limits.chunk_bytes / 2
+        }) {
             bytes += fragment.len_bytes();
             fragments.push(fragment);
         }
@@ -160,13 +177,22 @@ impl ChunkedResponse {
         }
         let mut freed = 0;
         while let Some(item) = self.measured.pop_back_if(|_| freed < max_keys) {
-            freed += if let MeasuredItem::Kept(MessageFragment::Keys(keys)) = item { keys.count() } else { 1 };
+            freed += if let MeasuredItem::Kept(MessageFragment::Keys(keys)) = item {
+                keys.count()
+            } else {
+                1
+            };
         }
         self.measured.is_empty()
     }
 
-    /// Does one step of measuring or reading, and returns the work that it took. Returns `None` once a chunk can be sent.
-    fn prepare(&mut self, max_work: usize, cx: &HandlerContext<'_>) -> HandlerResult<Option<usize>> {
+    /// Does one step of measuring or reading, and returns the work that it took. Returns `None`
+    /// once a chunk can be sent.
+    fn prepare(
+        &mut self,
+        max_work: usize,
+        cx: &HandlerContext<'_>,
+    ) -> HandlerResult<Option<usize>> {
         if self.len_bytes > MAX_RANGE_BYTES {
             return Err(StoreError::LargeResponse.into());
         }
@@ -183,10 +209,12 @@ impl ChunkedResponse {
             }
             Some(OutlineItem::Keys(keys)) => self.begin_read(keys),
             None if self.phase == ResponsePhase::Measuring => self.phase = ResponsePhase::Measured,
-            None => match self.measured.pop_front_if(|item| matches!(item, MeasuredItem::Dropped(_))) {
-                Some(MeasuredItem::Dropped(keys)) => self.begin_read(keys),
-                _ => return Ok(None),
-            },
+            None => {
+                match self.measured.pop_front_if(|item| matches!(item, MeasuredItem::Dropped(_))) {
+                    Some(MeasuredItem::Dropped(keys)) => self.begin_read(keys),
+                    _ => return Ok(None),
+                }
+            }
         }
         Ok(Some(1))
     }
@@ -211,8 +239,10 @@ impl ChunkedResponse {
             let began = store.work();
             if store.advance_held_read(&mut read.reading, max_work)? {
                 let key_count = read.reading.result_count();
-                let is_first_range = !self.outline.iter().rev().any(|item| matches!(item, OutlineItem::Keys(_)));
-                let is_kept = is_first_range || self.kept_keys + key_count <= KEPT_SLICES * limits.keys_per_slice;
+                let is_first_range =
+                    !self.outline.iter().rev().any(|item| matches!(item, OutlineItem::Keys(_)));
+                let is_kept = is_first_range
+                    || self.kept_keys + key_count <= KEPT_SLICES * limits.keys_per_slice;
                 match is_kept {
                     true => self.kept_keys += key_count,
                     false => self.dropped_keys = self.dropped_keys.max(key_count),
@@ -239,7 +269,10 @@ impl ChunkedResponse {
     fn end_read(&mut self) {
         let RangeInProgress { tag, reading, is_kept, fragments, len_bytes } =
             self.read.take().expect("a range is being read");
-        fragments.into_iter().rev().for_each(|fragment| self.measured.push_front(MeasuredItem::Kept(fragment)));
+        fragments
+            .into_iter()
+            .rev()
+            .for_each(|fragment| self.measured.push_front(MeasuredItem::Kept(fragment)));
         if is_kept == Some(false) {
             let request = reading.request().clone();
             self.measured.push_front(MeasuredItem::Dropped(RangeKeys { tag, request }));

@@ -1,14 +1,20 @@
-//! Handles `etcdserverpb.Cluster`: lists and changes the members. `replica/lifecycle/membership/member_api.rs` explains how a change reaches the leader.
+//! Handles `etcdserverpb.Cluster`: lists and changes the members.
+//! `replica/lifecycle/membership/member_api.rs` explains how a change reaches the leader.
 
 use crate::proto::etcdserverpb as pb;
 use crate::replica::ReplicaEvent;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, CallStream};
+use crate::service::context::{
+    CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep, Suspend,
+};
 use crate::service::error::Error;
-use crate::types::{MemberChangeKind, MemberChangeError, MemberChange, Revision, MemberEntry, are_valid_urls};
+use crate::types::{
+    MemberChange, MemberChangeError, MemberChangeKind, MemberEntry, Revision, are_valid_urls,
+};
 
 /// The request for a membership change is repeated at this interval, plus two round trips.
 const REQUEST_INTERVAL_MS: u64 = 100;
-/// A membership change is retried for this long if the leader rejects it for a reason that may be temporary.
+/// A membership change is retried for this long if the leader rejects it for a reason that may be
+/// temporary.
 const RETRY_PERIOD_MS: u64 = 1_000;
 
 pub(crate) fn member_list(
@@ -21,7 +27,8 @@ pub(crate) fn member_list(
     let members = members(cx);
     let has_no_url = members.iter().all(|member| member.client_urls.is_empty());
     if members.is_empty() || has_no_url && cx.replica.may_be_copy() {
-        // Fail instead of returning no client URLs: a client that syncs its endpoints from this list would drop them all.
+        // Fail instead of returning no client URLs: a client that syncs its endpoints from this
+        // list would drop them all.
         return Err(Error::NotAMember.into());
     }
     Ok(pb::MemberListResponse { header: header(cx), members })
@@ -33,7 +40,8 @@ pub(crate) fn member_add(
 ) -> HandlerResult<HandlerReply<pb::MemberAddRequest, pb::MemberAddResponse>> {
     check_urls(&request.peer_urls)?;
     cx.wait_until_readable(false)?;
-    let kind = if request.is_learner { MemberChangeKind::AddLearner } else { MemberChangeKind::AddVoter };
+    let kind =
+        if request.is_learner { MemberChangeKind::AddLearner } else { MemberChangeKind::AddVoter };
     begin_change(kind, cx.replica.new_member_id(), &request.peer_urls, cx, |change, cx| {
         let id = change.id;
         let peer_urls = change.peer_urls.clone();
@@ -61,9 +69,8 @@ pub(crate) fn member_promote(
     if !find_member(request.id, cx)?.is_learner {
         return Err(MemberChangeError::NotLearner.into());
     }
-    begin_change(MemberChangeKind::Promote, request.id, &[], cx, |_, cx| pb::MemberPromoteResponse {
-        header: header(cx),
-        members: members(cx),
+    begin_change(MemberChangeKind::Promote, request.id, &[], cx, |_, cx| {
+        pb::MemberPromoteResponse { header: header(cx), members: members(cx) }
     })
 }
 
@@ -99,7 +106,12 @@ fn begin_change<Q, R: 'static>(
     cx.replica.event(ReplicaEvent::ChangeRequested(kind, id));
     let change =
         MemberChange { kind: kind.into(), id, peer_urls: urls.to_vec(), ..MemberChange::default() };
-    Ok(HandlerReply::Stream(Box::new(MemberChangeStream { change, respond, began_ms: cx.now_ms, next_request_ms: 0 })))
+    Ok(HandlerReply::Stream(Box::new(MemberChangeStream {
+        change,
+        respond,
+        began_ms: cx.now_ms,
+        next_request_ms: 0,
+    })))
 }
 
 /// Repeats the request for a membership change until it is committed or rejected.
@@ -115,7 +127,8 @@ impl<Q, R> CallStream<Q, R> for MemberChangeStream<R> {
         let may_retry = cx.now_ms < (self.began_ms + RETRY_PERIOD_MS).min(cx.state.give_up_ms);
         match cx.replica.outcome_of(&self.change) {
             Some(Ok(())) => return Ok(StreamStep::Last((self.respond)(&self.change, cx))),
-            Some(Err(MemberChangeError::Unhealthy | MemberChangeError::LearnerNotReady)) if may_retry => {}
+            Some(Err(MemberChangeError::Unhealthy | MemberChangeError::LearnerNotReady))
+                if may_retry => {}
             Some(Err(error)) => return Err(error.into()),
             None if cx.now_ms >= cx.state.give_up_ms => {
                 return Err(Error::ChangeUnfinished.into());
@@ -124,14 +137,16 @@ impl<Q, R> CallStream<Q, R> for MemberChangeStream<R> {
         }
 
         if cx.now_ms >= self.next_request_ms {
-            self.next_request_ms = cx.now_ms + REQUEST_INTERVAL_MS + 2 * cx.replica.timing().round_trip_ms();
+            self.next_request_ms =
+                cx.now_ms + REQUEST_INTERVAL_MS + 2 * cx.replica.timing().round_trip_ms();
             cx.replica.request_member_change(&mut self.change, cx.now_ms);
         }
         Err(Suspend::Sleep(POLL_MS))
     }
 }
 
-/// Returns a header without a revision, as etcd does. The member list is available before the store is recovered.
+/// Returns a header without a revision, as etcd does. The member list is available before the store
+/// is recovered.
 fn header(cx: &HandlerContext<'_>) -> Option<pb::ResponseHeader> {
     Some(cx.header_at(Revision(0)))
 }

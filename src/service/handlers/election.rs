@@ -1,6 +1,9 @@
-//! Handles `v3electionpb.Election`, with which clients elect a leader among themselves. It is unrelated to Raft's elections.
+//! Handles `v3electionpb.Election`, with which clients elect a leader among themselves. It is
+//! unrelated to Raft's elections.
 //!
-//! An election is a lock whose holder publishes a value. Each candidate creates a key below the election's name (`queue.rs`). The candidate with the oldest key is the leader, and the value of that key is the published value.
+//! An election is a lock whose holder publishes a value. Each candidate creates a key below the
+//! election's name (`queue.rs`). The candidate with the oldest key is the leader, and the value of
+//! that key is the published value.
 //!
 //! | method | effect |
 //! |---|---|
@@ -13,21 +16,28 @@
 use super::kv;
 use super::queue::{LockCandidate, LockQueue, proclaim_txn, resign_txn};
 use crate::proto::v3electionpb::{self as pb, LeaderRequest, LeaderResponse};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::Error;
 use crate::store::{Version, messages};
 
-/// Enters the caller as a candidate, and responds once it is the leader. The response identifies the caller's key, which `Proclaim` and `Resign` need.
+/// Enters the caller as a candidate, and responds once it is the leader. The response identifies
+/// the caller's key, which `Proclaim` and `Resign` need.
 pub(crate) fn campaign(
     request: &pb::CampaignRequest,
     _: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<pb::CampaignRequest, pb::CampaignResponse>> {
     let pb::CampaignRequest { name, lease, value } = request.clone();
-    let respond = |header, leader_key| pb::CampaignResponse { header: Some(header), leader: Some(leader_key) };
+    let respond = |header, leader_key| pb::CampaignResponse {
+        header: Some(header),
+        leader: Some(leader_key),
+    };
     Ok(HandlerReply::Stream(Box::new(LockCandidate::new(name, lease, Some(value), respond))))
 }
 
-/// Publishes a new value without a new election. Fails if the caller's key was deleted or recreated since its campaign.
+/// Publishes a new value without a new election. Fails if the caller's key was deleted or recreated
+/// since its campaign.
 pub(crate) fn proclaim(
     request: &pb::ProclaimRequest,
     cx: &mut HandlerContext<'_>,
@@ -40,7 +50,8 @@ pub(crate) fn proclaim(
     Ok(pb::ProclaimResponse { header: response.header })
 }
 
-/// Gives up leadership by deleting the caller's key. Succeeds without effect if that key was deleted or recreated since the campaign.
+/// Gives up leadership by deleting the caller's key. Succeeds without effect if that key was
+/// deleted or recreated since the campaign.
 pub(crate) fn resign(
     request: &pb::ResignRequest,
     cx: &mut HandlerContext<'_>,
@@ -65,7 +76,8 @@ pub(crate) fn observe(
     begin_leader_stream(request, true, cx)
 }
 
-/// Waits for a read index, and then starts the stream that serves both `Leader` and `Observe`. `Leader` needs a stream too, because the search for the oldest key may take several time slices.
+/// Waits for a read index, and then starts the stream that serves both `Leader` and `Observe`.
+/// `Leader` needs a stream too, because the search for the oldest key may take several time slices.
 fn begin_leader_stream(
     request: &LeaderRequest,
     is_observing: bool,
@@ -80,24 +92,30 @@ fn begin_leader_stream(
     })))
 }
 
-/// Finds the leader of an election and sends its key and value: once for `Leader`, and after each change for `Observe`.
+/// Finds the leader of an election and sends its key and value: once for `Leader`, and after each
+/// change for `Observe`.
 struct LeaderStream {
     /// The keys of the election's candidates.
     queue: LockQueue,
-    /// True for `Observe`, which keeps sending changes. False for `Leader`, which ends after one response.
+    /// True for `Observe`, which keeps sending changes. False for `Leader`, which ends after one
+    /// response.
     is_observing: bool,
-    /// The version of the leader's key in the last response. `None` before the first response and after that key was deleted, when the leader must be searched for.
+    /// The version of the leader's key in the last response. `None` before the first response and
+    /// after that key was deleted, when the leader must be searched for.
     last_sent: Option<Version>,
     /// The next version to send, while the call waits for the memory budget of its response.
     pending: Option<Version>,
 }
 
 impl LeaderStream {
-    /// Returns the next version of a leader's key to send: the next value of the known leader, or else the key of a new leader. Suspends the call if there is none yet.
+    /// Returns the next version of a leader's key to send: the next value of the known leader, or
+    /// else the key of a new leader. Suspends the call if there is none yet.
     fn next_leader_version(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Version> {
         cx.wait_until_caught_up()?;
 
-        // Register a watcher before reading, so that any later change wakes the call. It covers the leader's key, or all candidates if no leader is known. A search that is still running keeps the watcher from its start.
+        // Register a watcher before reading, so that any later change wakes the call. It covers the
+        // leader's key, or all candidates if no leader is known. A search that is still running
+        // keeps the watcher from its start.
         if !self.queue.is_searching() {
             self.queue.reset(cx);
             self.queue.watch(self.last_sent.as_ref().map(Version::key), cx);
@@ -106,13 +124,15 @@ impl LeaderStream {
         let Some(last_sent) = &self.last_sent else { return self.find_leader(cx) };
 
         let store = cx.replica.store();
-        let is_unchanged =
-            store.get(last_sent.key()).is_some_and(|current| current.revision() == last_sent.revision());
+        let is_unchanged = store
+            .get(last_sent.key())
+            .is_some_and(|current| current.revision() == last_sent.revision());
         if is_unchanged {
             return Err(Suspend::WaitForEvent(None));
         }
 
-        // Take the version that follows the sent one, rather than the newest, so that the client sees every value that is still in the history.
+        // Take the version that follows the sent one, rather than the newest, so that the client
+        // sees every value that is still in the history.
         match store.version_from(last_sent.key(), last_sent.revision().next()) {
             // The same creation revision means that the same leader has proclaimed a new value.
             Some(next) if next.fields().created == last_sent.fields().created => Ok(next.clone()),
@@ -124,12 +144,14 @@ impl LeaderStream {
         }
     }
 
-    /// Searches for the oldest key of the election, which is the leader's. If there is no candidate, `Leader` fails and `Observe` waits for one.
+    /// Searches for the oldest key of the election, which is the leader's. If there is no
+    /// candidate, `Leader` fails and `Observe` waits for one.
     fn find_leader(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Version> {
         match self.queue.find(None, cx)? {
             Some(leader) => Ok(leader),
             None if !self.is_observing => Err(Error::NoElectedLeader.into()),
-            // A key changed during the search, and its watcher will not wake the call again. So search once more instead of waiting.
+            // A key changed during the search, and its watcher will not wake the call again. So
+            // search once more instead of waiting.
             None if cx.watchers.has_woken(cx.id) => Err(Suspend::Yield),
             None => Err(Suspend::WaitForEvent(None)),
         }

@@ -3,7 +3,9 @@
 use super::reflection;
 use crate::proto::grpc::health::v1::health_check_response::ServingStatus;
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::{Error, OverloadCause};
 
 /// The interval at which a health watch polls the server's status for a change.
@@ -50,7 +52,10 @@ pub(crate) fn watch(
     if !cx.state.permit(BudgetKind::HealthWatches, cx.shared).resize(1) {
         return Err(Error::Overloaded(OverloadCause::HealthWatches).into());
     }
-    Ok(HandlerReply::Stream(Box::new(HealthWatchStream { probe: HealthProbe::by_name(&request.service), sent: None })))
+    Ok(HandlerReply::Stream(Box::new(HealthWatchStream {
+        probe: HealthProbe::by_name(&request.service),
+        sent: None,
+    })))
 }
 
 fn response(probe: Option<HealthProbe>, cx: &HandlerContext<'_>) -> HealthCheckResponse {
@@ -65,13 +70,17 @@ fn response(probe: Option<HealthProbe>, cx: &HandlerContext<'_>) -> HealthCheckR
 
 /// Sends the health status at once, and again at each change.
 struct HealthWatchStream {
-    /// `None` if the service name is unknown. The health protocol requires such a call to stay open.
+    /// `None` if the service name is unknown. The health protocol requires such a call to stay
+    /// open.
     probe: Option<HealthProbe>,
     sent: Option<HealthCheckResponse>,
 }
 
 impl CallStream<HealthCheckRequest, HealthCheckResponse> for HealthWatchStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<HealthCheckResponse>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<HealthCheckResponse>> {
         let response = response(self.probe, cx);
         if self.sent.replace(response) == Some(response) {
             return Err(Suspend::Sleep(WATCH_INTERVAL_MS));

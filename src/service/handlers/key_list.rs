@@ -4,7 +4,9 @@
 //!   read index ──> with `since`: a watcher, until its first event or the timeout ──> one page
 //! ```
 //!
-//! The response contains the current state of the keys, not events. So compacted history merely ends the wait early, and the server keeps nothing between requests. The state after the wait is at least as new as the read index, so no second read index is needed.
+//! The response contains the current state of the keys, not events. So compacted history merely
+//! ends the wait early, and the server keeps nothing between requests. The state after the wait is
+//! at least as new as the read index, so no second read index is needed.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -12,17 +14,20 @@ use prost::Message;
 use super::{browse, watch};
 use crate::proto::mokv::v1::BrowseRequest;
 use crate::service::admission::budget::BudgetPermit;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::{Error, OverloadCause};
 use crate::service::watchers::WatcherSlot;
-use crate::store::{WorkBudget, EventCursor, EventFilter, RangeScan, Version};
-use crate::types::{StoreFormat, Revision};
+use crate::store::{EventCursor, EventFilter, RangeScan, Version, WorkBudget};
+use crate::types::{Revision, StoreFormat};
 
 /// The most keys of a page.
 const PAGE_KEYS: u64 = 10_000;
 /// The maximum size of a page. A page with a single key may be larger.
 const PAGE_BYTES: usize = 1 << 20;
-/// The bytes that an encoded item takes in addition to its key and value: the revision and the two lengths.
+/// The bytes that an encoded item takes in addition to its key and value: the revision and the two
+/// lengths.
 const ITEM_BYTES: usize = 16;
 
 /// A read of one key, or of a page of a prefix.
@@ -65,7 +70,8 @@ pub struct KeysResponse {
     pub(in crate::service) next: Bytes,
 }
 
-/// Iterates over the key, value and `mod_revision` of each item of a page. All items share one buffer, so the size of a response equals its memory use.
+/// Iterates over the key, value and `mod_revision` of each item of a page. All items share one
+/// buffer, so the size of a response equals its memory use.
 #[derive(Debug)]
 pub struct KeyItems(pub(in crate::service) Bytes);
 
@@ -83,7 +89,8 @@ impl Iterator for KeyItems {
 }
 
 impl KeysRequest {
-    /// Returns the range that the request covers across all its pages, as etcd's `key` and `range_end`.
+    /// Returns the range that the request covers across all its pages, as etcd's `key` and
+    /// `range_end`.
     pub(in crate::service) fn bounds(&self) -> [Vec<u8>; 2] {
         if !self.is_prefix {
             return [self.key.to_vec(), Vec::new()];
@@ -122,14 +129,16 @@ impl CallStream<KeysRequest, KeysResponse> for KeysStream {
             self.close(cx);
         }
 
-        // The page is taken out of `self`, so each early return drops it. A call that waits for its budget thus holds no keys.
+        // The page is taken out of `self`, so each early return drops it. A call that waits for its
+        // budget thus holds no keys.
         let store = cx.replica.store();
         let request = &self.request;
         let PartialPage { mut scan, mut items } =
             self.page.take().unwrap_or_else(|| PartialPage::new(request, store.revision()));
         let add = |version: &Version| items.add(version, request);
         let is_last = match store.scan(&mut scan, cx.shared.limits.keys_per_slice, add) {
-            // The revision was compacted during the scan. A first page can simply start again at the current revision.
+            // The revision was compacted during the scan. A first page can simply start again at
+            // the current revision.
             Err(_) if request.revision.is_none() => return Err(cx.sleep_or_fail(Error::ReadEnded)),
             scanned => scanned?,
         };
@@ -164,12 +173,18 @@ struct ChangeWaiter {
 }
 
 impl ChangeWaiter {
-    /// Starts waiting for a change after the revision `since`. Returns `None`, so that the call responds at once, if the history cannot show whether the client's state is still current.
-    fn begin(request: &KeysRequest, cx: &mut HandlerContext<'_>) -> Result<Option<ChangeWaiter>, Error> {
+    /// Starts waiting for a change after the revision `since`. Returns `None`, so that the call
+    /// responds at once, if the history cannot show whether the client's state is still current.
+    fn begin(
+        request: &KeysRequest,
+        cx: &mut HandlerContext<'_>,
+    ) -> Result<Option<ChangeWaiter>, Error> {
         let store = cx.replica.store();
         let current = store.revision();
 
-        // A client may pass a key's ETag as `since`, and that revision can be older than the kept history. If it equals the key's revision, the client has the current value. A higher one proves nothing, because a restore can bring back an older value.
+        // A client may pass a key's ETag as `since`, and that revision can be older than the kept
+        // history. If it equals the key's revision, the client has the current value. A higher one
+        // proves nothing, because a restore can bring back an older value.
         let is_current = !request.is_prefix
             && store.get(&request.key).is_some_and(|version| version.revision().0 == request.since);
         let since = if is_current { current } else { Revision(request.since) };
@@ -194,7 +209,8 @@ impl ChangeWaiter {
         }))
     }
 
-    /// Waits until a watched key has changed, the needed history is compacted, or the timeout expires.
+    /// Waits until a watched key has changed, the needed history is compacted, or the timeout
+    /// expires.
     fn wait(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         if cx.now_ms >= self.until_ms {
             return Ok(());
@@ -214,7 +230,11 @@ impl ChangeWaiter {
             cx.watchers.advance(slot, self.cursor.revision);
             cx.watchers.park_or_wake(slot);
         }
-        Err(if cx.watchers.has_woken(cx.id) { Suspend::Yield } else { Suspend::WaitForEvent(Some(self.until_ms)) })
+        Err(if cx.watchers.has_woken(cx.id) {
+            Suspend::Yield
+        } else {
+            Suspend::WaitForEvent(Some(self.until_ms))
+        })
     }
 }
 

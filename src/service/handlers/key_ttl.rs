@@ -1,4 +1,5 @@
-//! Handles keys that expire: `PUT /kv/KEY?ttl` and `POST /kv/KEY?renew`. Each such key has a lease, which its client never sees.
+//! Handles keys that expire: `PUT /kv/KEY?ttl` and `POST /kv/KEY?renew`. Each such key has a lease,
+//! which its client never sees.
 //!
 //! ```text
 //!   put     grant ──> transaction ── rejected ──> revoke
@@ -9,11 +10,17 @@
 //!   renew   read index ──> renew the key's lease ──> check that the key still has it
 //! ```
 //!
-//! Revoking a lease deletes its key, so a new lease is revoked only if the put has definitely failed. After an unknown outcome, the lease is left to expire. A lease that has had a key is never revoked: `mokv undo` needs it, and another put may be about to use it.
+//! Revoking a lease deletes its key, so a new lease is revoked only if the put has definitely
+//! failed. After an unknown outcome, the lease is left to expire. A lease that has had a key is
+//! never revoked: `mokv undo` needs it, and another put may be about to use it.
 //!
-//! A key gets a new lease if its `ttl` changes, or after a delete. The old lease takes memory until it expires, which `mokv du` shows. A put whose precondition is already false renews nothing, and no put reuses a lease that another key shares.
+//! A key gets a new lease if its `ttl` changes, or after a delete. The old lease takes memory until
+//! it expires, which `mokv du` shows. A put whose precondition is already false renews nothing, and
+//! no put reuses a lease that another key shares.
 //!
-//! Otherwise a rewritten key keeps its lease, because each put would leave an empty lease behind until its expiry. But a put must not reuse a lease that a client has granted, since that client may renew or revoke it. The leases of this module are recognized by their ids:
+//! Otherwise a rewritten key keeps its lease, because each put would leave an empty lease behind
+//! until its expiry. But a put must not reuse a lease that a client has granted, since that client
+//! may renew or revoke it. The leases of this module are recognized by their ids:
 //!
 //! ```text
 //!   | 0 | 1 | serial number | CRC-32 of that number and the key, truncated |
@@ -30,8 +37,10 @@ use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest, TxnResponse,
 };
 use crate::service::admission::limits::ClientLimits;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, CallStream};
-use crate::service::error::{Error, WriteOutcome, OverloadCause};
+use crate::service::context::{
+    CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
+use crate::service::error::{Error, OverloadCause, WriteOutcome};
 use crate::store::{CommandEffect, StoreError};
 use crate::types::{Command, LeaseCommand};
 
@@ -41,7 +50,8 @@ const CHECKSUM_BITS: u32 = 24;
 /// A put that gets a lease of its own.
 #[derive(Clone, PartialEq, Message)]
 pub struct PutTtlRequest {
-    /// The put with its preconditions. One branch of the transaction has the put, and the other is empty.
+    /// The put with its preconditions. One branch of the transaction has the put, and the other is
+    /// empty.
     #[prost(message, required, tag = "1")]
     pub(in crate::service) txn: TxnRequest,
     #[prost(int64, tag = "2")]
@@ -67,7 +77,8 @@ impl PutTtlRequest {
         self.put().map_or(&[], |put| &put.key)
     }
 
-    /// Returns the revisions that the preconditions name. Each compare is true if the key's `mod_revision` differs from its revision.
+    /// Returns the revisions that the preconditions name. Each compare is true if the key's
+    /// `mod_revision` differs from its revision.
     fn compared_revisions(&self) -> impl Iterator<Item = u64> {
         self.txn.compare.iter().filter_map(|compare| match compare.target_union {
             Some(TargetUnion::ModRevision(revision)) => Some(revision.cast_unsigned()),
@@ -77,7 +88,8 @@ impl PutTtlRequest {
 
     /// Returns the key's current lease if the put may renew and reuse it.
     ///
-    /// A put that will be rejected must not renew the lease. Otherwise the failed attempts of an election's losers would keep the key of a dead leader alive.
+    /// A put that will be rejected must not renew the lease. Otherwise the failed attempts of an
+    /// election's losers would keep the key of a dead leader alive.
     fn reusable_lease(&self, cx: &HandlerContext<'_>) -> Option<i64> {
         let store = cx.replica.store();
         let current = store.get(self.key())?.fields();
@@ -96,7 +108,8 @@ impl PutTtlRequest {
             && !cx.replica.is_memory_full()
             && !store.txn_grows(&self.txn);
         let fits_prefix = store.check_quotas(self.key(), self.put()?.value.len()).is_ok();
-        let is_accepted = !branch.is_empty() && fits_prefix && (!alarms.any() || is_exempt_from_quota);
+        let is_accepted =
+            !branch.is_empty() && fits_prefix && (!alarms.any() || is_exempt_from_quota);
 
         (is_own && is_accepted).then_some(lease.id)
     }
@@ -112,7 +125,8 @@ impl PutTtlRequest {
     }
 }
 
-/// Returns the id for a lease of `key`, from the low bits of `serial` and a checksum that ties the id to the key.
+/// Returns the id for a lease of `key`, from the low bits of `serial` and a checksum that ties the
+/// id to the key.
 fn lease_id(serial: i64, key: &[u8]) -> i64 {
     let serial = 1 << SERIAL_BITS | serial & ((1 << SERIAL_BITS) - 1);
 
@@ -128,7 +142,8 @@ pub(crate) fn put(
 ) -> HandlerResult<HandlerReply<PutTtlRequest, TxnResponse>> {
     txn_admission::check(&request.txn_with_lease(i64::MAX), cx.shared.limits.txn)?;
 
-    // If a precondition names a revision that is not applied here, the client got its ETag from a member that is further ahead. Catch up first.
+    // If a precondition names a revision that is not applied here, the client got its ETag from a
+    // member that is further ahead. Catch up first.
     let applied = cx.replica.store().revision().0;
     if request.compared_revisions().any(|revision| revision > applied) {
         cx.wait_until_readable(false)?;
@@ -148,7 +163,8 @@ pub(crate) fn renew(
     Ok(HandlerReply::Stream(Box::new(KeyRenewal { key: request.key.clone(), renewed_lease: None })))
 }
 
-/// Runs the steps of a put with a TTL: gets or renews a lease, writes the key, and revokes a new lease if the write fails.
+/// Runs the steps of a put with a TTL: gets or renews a lease, writes the key, and revokes a new
+/// lease if the write fails.
 struct LeasedPut {
     request: PutTtlRequest,
     stage: PutStage,
@@ -169,7 +185,11 @@ enum PutStage {
 }
 
 impl LeasedPut {
-    fn enter(&mut self, stage: PutStage, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<TxnResponse>> {
+    fn enter(
+        &mut self,
+        stage: PutStage,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<TxnResponse>> {
         self.stage = stage;
         self.next(cx)
     }
@@ -183,7 +203,11 @@ impl LeasedPut {
         }
     }
 
-    fn write(&mut self, id: i64, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<TxnResponse>> {
+    fn write(
+        &mut self,
+        id: i64,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<TxnResponse>> {
         let result = match kv::commit_txn(&self.request.txn_with_lease(id), cx) {
             Ok(response) => Ok(response),
             Err(Suspend::Fail(Error::Store(StoreError::LeaseNotFound))) => {
@@ -212,12 +236,14 @@ impl CallStream<PutTtlRequest, TxnResponse> for LeasedPut {
                 cx.commit(|_| Ok(Command::Lease(LeaseCommand::Renew([id].into()))))?;
                 self.enter(PutStage::Rewriting(id), cx)
             }
-            PutStage::Rewriting(id) => match kv::commit_txn(&self.request.txn_with_lease(*id), cx) {
-                Err(Suspend::Fail(Error::Store(StoreError::LeaseNotFound))) => {
-                    self.enter(PutStage::Granting, cx)
+            PutStage::Rewriting(id) => {
+                match kv::commit_txn(&self.request.txn_with_lease(*id), cx) {
+                    Err(Suspend::Fail(Error::Store(StoreError::LeaseNotFound))) => {
+                        self.enter(PutStage::Granting, cx)
+                    }
+                    written => Ok(StreamStep::Last(written?)),
                 }
-                written => Ok(StreamStep::Last(written?)),
-            },
+            }
             PutStage::Granting => self.grant(cx),
             PutStage::Writing(id) => self.write(*id, cx),
             PutStage::Revoking(id, rejection) => {
@@ -233,16 +259,22 @@ impl CallStream<PutTtlRequest, TxnResponse> for LeasedPut {
         }
     }
 
-    /// Revokes the newly granted lease if the call ends without a successful put, for example because it was cancelled, denied or failed.
+    /// Revokes the newly granted lease if the call ends without a successful put, for example
+    /// because it was cancelled, denied or failed.
     fn close(&mut self, cx: &mut HandlerContext<'_>) {
         let result = cx.state.applied.as_ref().map(|applied| &applied.result);
         let id = match (&self.stage, result) {
             (PutStage::Granting, Some(Ok(CommandEffect::Granted(id)))) => *id,
             (PutStage::Writing(id), None) if !cx.state.is_write_unresolved => *id,
-            (PutStage::Writing(id), Some(Ok(CommandEffect::Txn(txn)))) if txn.responses.is_empty() => *id,
+            (PutStage::Writing(id), Some(Ok(CommandEffect::Txn(txn))))
+                if txn.responses.is_empty() =>
+            {
+                *id
+            }
             (PutStage::Writing(id), Some(Err(_))) | (PutStage::Revoking(id, _), _) => *id,
             (PutStage::Renewing(_), _) => {
-                // Clear the renewal's result, or the call's record would report the put as executed.
+                // Clear the renewal's result, or the call's record would report the put as
+                // executed.
                 cx.state.applied = None;
                 return;
             }
@@ -252,7 +284,9 @@ impl CallStream<PutTtlRequest, TxnResponse> for LeasedPut {
         // Clear the grant's result, or the call's record would report the put as executed.
         cx.state.applied = None;
 
-        // The revocation is retried like the withdrawal of a lock's claim, with the lease id as the claim id. These cannot collide: this lease id has bit 62 set, and `generate_id` counts up from below 2^62.
+        // The revocation is retried like the withdrawal of a lock's claim, with the lease id as the
+        // claim id. These cannot collide: this lease id has bit 62 set, and `generate_id` counts up
+        // from below 2^62.
         let revoke = Some(Command::Lease(LeaseCommand::Revoke(id)));
         cx.shared.claims.borrow_mut().close(id.cast_unsigned(), revoke, cx.replica, cx.now_ms);
     }
@@ -272,7 +306,8 @@ impl CallStream<RenewKeyRequest, bool> for KeyRenewal {
             cx.commit(|_| Ok(Command::Lease(LeaseCommand::Renew([id].into()))))?;
         }
 
-        // The key may have expired before the renewal was applied, or may have another lease by now.
+        // The key may have expired before the renewal was applied, or may have another lease by
+        // now.
         let id = cx.replica.get(&self.key).ok_or(Error::KeyNotFound)?.fields().lease;
         if cx.replica.store().lease(id).is_none() {
             return Ok(StreamStep::Last(false));

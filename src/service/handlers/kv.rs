@@ -1,6 +1,7 @@
 //! Handles `etcdserverpb.KV`, except for `Range`.
 //!
-//! Every write of this API is logically a transaction. Puts and deletes of one key without options are logged as the smaller commands that `api.KV` uses.
+//! Every write of this API is logically a transaction. Puts and deletes of one key without options
+//! are logged as the smaller commands that `api.KV` uses.
 
 use super::chunked_response::max_memory_bytes;
 use super::large_txn::{LargeDelete, LargeQuery};
@@ -8,13 +9,18 @@ use super::txn_admission::{admit, check, command, estimate};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, ResponseHeader, TxnRequest, TxnResponse};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, HandlerReply, BudgetKind, CallWrite};
+use crate::service::context::{
+    BudgetKind, CallWrite, HandlerContext, HandlerReply, HandlerResult, Suspend,
+};
 use crate::service::error::Error;
 use crate::service::response::MessageChunk;
 use crate::store::{CommandEffect, StoreError, TxnLimits, is_read_only};
 use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
 
-pub(crate) fn put(request: &pb::PutRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<pb::PutResponse> {
+pub(crate) fn put(
+    request: &pb::PutRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::PutResponse> {
     let (header, effect) = cx.commit(|cx| match plain_put(request, cx.shared.limits.txn) {
         Some(command) => Ok(command),
         None => command(single_op_txn(Request::RequestPut(request.clone())), cx),
@@ -22,7 +28,8 @@ pub(crate) fn put(request: &pb::PutRequest, cx: &mut HandlerContext<'_>) -> Hand
     Ok(put_response(header, effect))
 }
 
-/// Returns the compact command for a valid put without options, or `None` if the put needs a transaction.
+/// Returns the compact command for a valid put without options, or `None` if the put needs a
+/// transaction.
 pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
     let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
@@ -32,7 +39,8 @@ pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<C
     is_plain.then(|| Command::Set { key: key.clone(), value: value.clone() })
 }
 
-/// Returns the command for a valid put whose only options concern its lease. Such a put reads no value, so it needs no budget.
+/// Returns the command for a valid put whose only options concern its lease. Such a put reads no
+/// value, so it needs no budget.
 pub(crate) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     if request.prev_kv || request.ignore_value {
         return None;
@@ -75,14 +83,18 @@ pub(crate) fn commit_delete(
     Ok(delete_response(header, effect))
 }
 
-/// Returns the compact command for a valid delete of one key without options, or `None` if the delete needs a transaction.
+/// Returns the compact command for a valid delete of one key without options, or `None` if the
+/// delete needs a transaction.
 pub(crate) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> {
     let pb::DeleteRangeRequest { key, range_end, prev_kv } = request;
     let is_plain = !prev_kv && range_end.is_empty() && is_storable(key);
     is_plain.then(|| Command::Delete { key: key.clone() })
 }
 
-pub(crate) fn delete_response(header: ResponseHeader, effect: CommandEffect) -> pb::DeleteRangeResponse {
+pub(crate) fn delete_response(
+    header: ResponseHeader,
+    effect: CommandEffect,
+) -> pb::DeleteRangeResponse {
     let deleted = i64::from(effect == CommandEffect::Changed);
     let response = match only_response(effect) {
         Some(Response::ResponseDeleteRange(response)) => response,
@@ -121,7 +133,8 @@ fn query(
         estimate.map_or_else(|| max_memory_bytes(cx), |cost| cost.bytes),
     )?;
 
-    // Run a small transaction within this time slice. Each key costs one unit of work to find, and one to copy.
+    // Run a small transaction within this time slice. Each key costs one unit of work to find, and
+    // one to copy.
     if estimate.is_some_and(|estimate| 2 * estimate.keys <= limits.keys_per_slice)
         && let Some(response) =
             cx.replica.reader().try_query(request.clone(), limits.keys_per_slice)?
@@ -133,7 +146,8 @@ fn query(
     Ok(HandlerReply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
 }
 
-/// Commits the transaction of a `Txn` call, and waits until it is applied. Uses the encoding from the call's envelope if there is one.
+/// Commits the transaction of a `Txn` call, and waits until it is applied. Uses the encoding from
+/// the call's envelope if there is one.
 fn commit_request(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<TxnResponse> {
     if cx.state.is_txn_encoded && cx.state.applied.is_none() {
         admit(request, cx)?;
@@ -143,13 +157,20 @@ fn commit_request(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerR
 }
 
 /// Waits until a transaction is applied.
-pub(crate) fn commit_txn(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<TxnResponse> {
+pub(crate) fn commit_txn(
+    request: &TxnRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<TxnResponse> {
     let (header, effect) = cx.commit(|cx| command(request.clone(), cx))?;
     Ok(txn_response(header, effect)?)
 }
 
-pub(crate) fn txn_response(header: ResponseHeader, effect: CommandEffect) -> Result<TxnResponse, Error> {
-    // A transaction always has a `Txn` effect, unless a faulty leader has reported the result in the oldest format.
+pub(crate) fn txn_response(
+    header: ResponseHeader,
+    effect: CommandEffect,
+) -> Result<TxnResponse, Error> {
+    // A transaction always has a `Txn` effect, unless a faulty leader has reported the result in
+    // the oldest format.
     let CommandEffect::Txn(response) = effect else { return Err(Error::OutcomeUnknown) };
     Ok(TxnResponse { header: Some(header), ..*response })
 }
@@ -163,7 +184,8 @@ pub(crate) fn compact(
         if !cx.replica.has_caught_up() {
             cx.wait_until_readable(false)?;
         }
-        // Always attach a user. A command without one counts as the leader's automatic compaction, and would skip the permission check.
+        // Always attach a user. A command without one counts as the leader's automatic compaction,
+        // and would skip the permission check.
         Ok(Command::Compact(revision).with_user(UserId::NOBODY))
     })?;
     Ok(pb::CompactionResponse { header: Some(header) })
@@ -174,7 +196,8 @@ fn single_op_txn(operation: Request) -> TxnRequest {
     TxnRequest { success: vec![RequestOp { request: Some(operation) }], ..TxnRequest::default() }
 }
 
-/// Returns whether all operations of a transaction are serializable ranges, which etcd serves without a quorum. In mökv, a transaction that has only compares stays linearizable.
+/// Returns whether all operations of a transaction are serializable ranges, which etcd serves
+/// without a quorum. In mökv, a transaction that has only compares stays linearizable.
 pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure).peekable();
     operations.peek().is_some()

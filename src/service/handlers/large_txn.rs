@@ -1,6 +1,8 @@
-//! Serves transactions that return more keys than apply allows. Only the limits of a plain range apply to them.
+//! Serves transactions that return more keys than apply allows. Only the limits of a plain range
+//! apply to them.
 //!
-//! There are two kinds. Both first get their response without the keys, and then read the keys at a revision that the store holds for them:
+//! There are two kinds. Both first get their response without the keys, and then read the keys at a
+//! revision that the store holds for them:
 //!
 //! ```text
 //!   only reads             the store chooses the branches     ──> the ranges at that revision
@@ -8,21 +10,28 @@
 //!                          it is logged again without prev_kv ──> the ranges at the revision before it
 //! ```
 //!
-//! Without `prev_kv`, apply does not check the permission to read. That is safe because `guard.rs` checks the client's original request before each time slice, and so before the proposal and before each chunk.
+//! Without `prev_kv`, apply does not check the permission to read. That is safe because `guard.rs`
+//! checks the client's original request before each time slice, and so before the proposal and
+//! before each chunk.
 
 use prost::Message;
 
-use super::chunked_response::{ChunkedResponse, RangeKeys, OutlineItem, max_memory_bytes};
+use super::chunked_response::{ChunkedResponse, OutlineItem, RangeKeys, max_memory_bytes};
 use super::txn_admission;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, ResponseOp, TxnRequest, TxnResponse,
 };
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::Error;
 use crate::service::response::{KVS, MessageChunk};
-use crate::store::{TxnDeletes, CommandEffect, TxnCost, RevisionHold, ReadOnlyTxn, ReaderKind, StoreError, deletes_own_put};
+use crate::store::{
+    CommandEffect, ReadOnlyTxn, ReaderKind, RevisionHold, StoreError, TxnCost, TxnDeletes,
+    deletes_own_put,
+};
 use crate::types::Revision;
 
 /// The protobuf field numbers in `TxnResponse`, `ResponseOp` and `DeleteRangeResponse`.
@@ -32,7 +41,8 @@ const RESPONSE_DELETE_RANGE: u8 = 3;
 const RESPONSE_TXN: u8 = 4;
 const PREV_KVS: u8 = 3;
 
-/// Serves a large read-only transaction. If the store frees its versions before the first chunk is sent, it starts over at the current revision.
+/// Serves a large read-only transaction. If the store frees its versions before the first chunk is
+/// sent, it starts over at the current revision.
 pub(super) struct LargeQuery {
     request: TxnRequest,
     query: ReadOnlyTxn,
@@ -49,7 +59,10 @@ impl LargeQuery {
 }
 
 impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<TxnResponse>>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<MessageChunk<TxnResponse>>> {
         let keys_per_slice = cx.shared.limits.keys_per_slice;
         if !cx.replica.store().is_held(&self.hold) {
             if self.chunked.as_ref().is_some_and(ChunkedResponse::is_sending) {
@@ -86,22 +99,26 @@ pub(super) struct LargeDelete {
     request: TxnRequest,
     /// The transaction that is logged: `request` without `prev_kv` in its deletes.
     logged: TxnRequest,
-    /// True if the call is a `DeleteRange` and not a `Txn`, so that its response is a `DeleteRangeResponse`.
+    /// True if the call is a `DeleteRange` and not a `Txn`, so that its response is a
+    /// `DeleteRangeResponse`.
     is_delete_range: bool,
-    /// Keeps the deleted versions readable. It is taken before the proposal, because a compaction may be applied together with the delete.
+    /// Keeps the deleted versions readable. It is taken before the proposal, because a compaction
+    /// may be applied together with the delete.
     hold: Option<RevisionHold>,
     chunked: ChunkedResponse,
 }
 
 impl LargeDelete {
-    /// Prepares to retry, without `prev_kv`, a transaction that failed with [`StoreError::LargeTxn`]. Fails if that cannot give the correct response.
+    /// Prepares to retry, without `prev_kv`, a transaction that failed with
+    /// [`StoreError::LargeTxn`]. Fails if that cannot give the correct response.
     pub(super) fn new(
         request: TxnRequest,
         is_delete_range: bool,
         cx: &HandlerContext<'_>,
     ) -> HandlerResult<LargeDelete> {
         let mut logged = request.clone();
-        // The deleted keys are read at the revision before the transaction. That would miss a value that the transaction itself puts and then deletes.
+        // The deleted keys are read at the revision before the transaction. That would miss a value
+        // that the transaction itself puts and then deletes.
         if !clear_prev_kv(&mut logged) || deletes_own_put(&request) {
             return Err(StoreError::LargeTxn.into());
         }
@@ -109,13 +126,21 @@ impl LargeDelete {
         if cx.state.is_pipelined {
             return Err(Error::RangeTooLarge(cx.shared.limits.txn.message_bytes()).into());
         }
-        Ok(LargeDelete { request, logged, is_delete_range, hold: None, chunked: ChunkedResponse::default() })
+        Ok(LargeDelete {
+            request,
+            logged,
+            is_delete_range,
+            hold: None,
+            chunked: ChunkedResponse::default(),
+        })
     }
 
-    /// Commits the transaction without `prev_kv`, and then prepares the response that reads the deleted keys.
+    /// Commits the transaction without `prev_kv`, and then prepares the response that reads the
+    /// deleted keys.
     fn commit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let (header, effect) = cx.commit(|cx| {
-            // Release the hold of an earlier attempt, so that the call pins no history while it waits for a budget.
+            // Release the hold of an earlier attempt, so that the call pins no history while it
+            // waits for a budget.
             self.hold.take().inspect(|hold| cx.replica.reader().release(hold));
             let command = txn_admission::command(self.logged.clone(), cx)?;
             cx.reserve(BudgetKind::ResponseBytes, max_memory_bytes(cx).max(TxnCost::MAX.bytes))?;
@@ -123,7 +148,9 @@ impl LargeDelete {
             self.hold = Some(store.hold(store.revision(), ReaderKind::Delete));
             Ok(command)
         })?;
-        let CommandEffect::Txn(mut response) = effect else { return Err(Error::OutcomeUnknown.into()) };
+        let CommandEffect::Txn(mut response) = effect else {
+            return Err(Error::OutcomeUnknown.into());
+        };
 
         let at = Revision(header.revision.cast_unsigned());
         let header = Some(header);
@@ -150,14 +177,16 @@ impl<Q, M> CallStream<Q, MessageChunk<M>> for LargeDelete {
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<M>>> {
         let Some(at) = cx.state.executed_at else {
             self.commit(cx)?;
-            // Yield before sending keys. The permission check is skipped in the run that receives the result of a commit.
+            // Yield before sending keys. The permission check is skipped in the run that receives
+            // the result of a commit.
             return Err(Suspend::Yield);
         };
         let store = cx.replica.store();
         if !self.hold.as_ref().is_some_and(|hold| store.is_held(hold)) {
             return Err(Error::ReadEnded.into());
         }
-        // With an earlier store format, the leader may report the result before this member has applied the write.
+        // With an earlier store format, the leader may report the result before this member has
+        // applied the write.
         if store.revision() < at {
             return Err(cx.sleep_or_fail(Error::NotCaughtUp));
         }
@@ -186,7 +215,8 @@ fn clear_prev_kv(request: &mut TxnRequest) -> bool {
     had_any
 }
 
-/// Builds the outline of a chunked response: the encoded fields, with a range to read wherever keys are missing.
+/// Builds the outline of a chunked response: the encoded fields, with a range to read wherever keys
+/// are missing.
 #[derive(Default)]
 struct OutlineBuilder {
     /// True if the results of ranges are empty placeholders, whose keys must still be read.
@@ -229,9 +259,12 @@ impl OutlineBuilder {
     fn add_delete(&mut self, request: &DeleteRangeRequest, response: &DeleteRangeResponse) {
         self.items.push(OutlineItem::Fields(response.encode_to_vec()));
         let ranges = self.deleted.add(request).into_iter();
-        // Skip the read if nothing was deleted. The transaction may then have no revision of its own, and the previous revision would be too old.
+        // Skip the read if nothing was deleted. The transaction may then have no revision of its
+        // own, and the previous revision would be too old.
         if request.prev_kv && response.deleted > 0 {
-            self.items.extend(ranges.map(|request| OutlineItem::Keys(RangeKeys { tag: PREV_KVS, request })));
+            self.items.extend(
+                ranges.map(|request| OutlineItem::Keys(RangeKeys { tag: PREV_KVS, request })),
+            );
         }
     }
 

@@ -1,4 +1,5 @@
-//! Handles `etcdserverpb.Lease`. Renewals go through the log like writes, so any member can serve all of these calls.
+//! Handles `etcdserverpb.Lease`. Renewals go through the log like writes, so any member can serve
+//! all of these calls.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -7,21 +8,26 @@ use bytes::Bytes;
 
 use crate::proto::etcdserverpb::{self as pb, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use crate::service::admission::limits::ClientLimits;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::{Error, OverloadCause};
 use crate::service::response::ResponseBatch;
-use crate::store::{AuthError, CommandEffect, LeaseKeySearch, KeyAccess};
+use crate::store::{AuthError, CommandEffect, KeyAccess, LeaseKeySearch};
 use crate::types::{Command, LeaseCommand, UserId};
 
-/// The maximum number of keep-alive responses that are sent in one time slice. Together they still count as a small response.
+/// The maximum number of keep-alive responses that are sent in one time slice. Together they still
+/// count as a small response.
 const RESPONSES_PER_SLICE: usize = 128;
 /// The memory of one lease or key in a list, not counting the bytes of the key.
 const LISTED_BYTES: usize = 48;
 /// Checking the permissions for a lease counts as visiting this many keys.
 const CHECK_KEYS: usize = 16;
-/// The maximum number of a stream's renewals that are deferred. A larger batch justifies a commit of its own.
+/// The maximum number of a stream's renewals that are deferred. A larger batch justifies a commit
+/// of its own.
 const MAX_DEFERRED: usize = 128;
-/// A renewal is deferred only if its lease has this much time left, in addition to the time for a commit.
+/// A renewal is deferred only if its lease has this much time left, in addition to the time for a
+/// commit.
 const MIN_LEFT_MS: u64 = 1_000;
 /// A user counts as holding few leases if it holds less than the total divided by this number.
 const SMALL_SHARE_DIVISOR: usize = 100;
@@ -47,22 +53,32 @@ pub(crate) fn grant(
 
 /// Checks that `user` may be granted another lease.
 ///
-/// Quotas do not count leases, so without these limits one user's leases could block the puts and locks of other users. The limits need not be exact, so the member that receives the call checks them before proposing. Grants in flight are not counted, but the limits leave headroom for them.
+/// Quotas do not count leases, so without these limits one user's leases could block the puts and
+/// locks of other users. The limits need not be exact, so the member that receives the call checks
+/// them before proposing. Grants in flight are not counted, but the limits leave headroom for them.
 fn check_share(user: UserId, cx: &HandlerContext<'_>) -> Result<(), Error> {
     let store = cx.replica.store();
     let count = store.leases().len();
     let holds_few = store.leases_held_by(user) * SMALL_SHARE_DIVISOR < count;
     let keeps_last_tenth = store.auth().is_enabled() && !holds_few;
-    if count >= if keeps_last_tenth { ClientLimits::MAX_LEASES / 10 * 9 } else { ClientLimits::MAX_LEASES } {
+    if count
+        >= if keeps_last_tenth {
+            ClientLimits::MAX_LEASES / 10 * 9
+        } else {
+            ClientLimits::MAX_LEASES
+        }
+    {
         return Err(Error::TooManyLeases);
     }
 
-    // Without access control, a rejection would block the locks of all clients. That is justified only if the memory is so full that their puts are at risk.
+    // Without access control, a rejection would block the locks of all clients. That is justified
+    // only if the memory is so full that their puts are at risk.
     if !store.auth().is_enabled() && !cx.replica.is_store_nearly_full() {
         return Ok(());
     }
 
-    // Users with few leases get a higher limit, but still need one: more than a hundred users could each hold few.
+    // Users with few leases get a higher limit, but still need one: more than a hundred users could
+    // each hold few.
     let max_bytes = cx.replica.max_memory_bytes() / if holds_few { 2 } else { 4 };
     (store.empty_lease_bytes() < max_bytes).ok_or(Error::TooManyEmptyLeases)
 }
@@ -81,7 +97,10 @@ pub(crate) fn time_to_live(
 ) -> HandlerResult<HandlerReply<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse>> {
     cx.wait_until_readable(false)?;
     Ok(match request.keys {
-        true => HandlerReply::Stream(Box::new(LeaseKeysStream { id: request.id, ..LeaseKeysStream::default() })),
+        true => HandlerReply::Stream(Box::new(LeaseKeysStream {
+            id: request.id,
+            ..LeaseKeysStream::default()
+        })),
         false => HandlerReply::Done(describe(request.id, cx)),
     })
 }
@@ -123,7 +142,10 @@ struct LeaseKeysStream {
 }
 
 impl CallStream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for LeaseKeysStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<pb::LeaseTimeToLiveResponse>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<pb::LeaseTimeToLiveResponse>> {
         cx.wait_for_time_slice()?;
         cx.wait_until_caught_up()?;
         let version = cx.replica.store().auth().version();
@@ -145,7 +167,8 @@ impl CallStream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for Lea
             }
         };
 
-        let Some(is_complete) = cx.replica.store().advance_lease_search(search, keys_per_slice) else {
+        let Some(is_complete) = cx.replica.store().advance_lease_search(search, keys_per_slice)
+        else {
             self.close(cx);
             return Err(cx.sleep_or_fail(Error::Overloaded(OverloadCause::LeaseList)));
         };
@@ -163,7 +186,8 @@ impl CallStream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for Lea
         let permissions = cx.permissions()?;
         self.response.keys.reserve_exact(search.count());
         for version in std::iter::from_fn(|| search.pop()).take(keys_per_slice) {
-            // Check each key again: the check of the lease may have missed keys of a command that was only partly applied.
+            // Check each key again: the check of the lease may have missed keys of a command that
+            // was only partly applied.
             permissions.check(KeyAccess::Read, version.key(), &[])?;
             self.response.keys.push(Bytes::copy_from_slice(version.key()));
         }
@@ -184,10 +208,12 @@ impl CallStream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for Lea
 
 /// Lists the leases in the order of their expiry.
 ///
-/// Renewals change that order between time slices, so the leases are visited by id and then sorted. A lease that is granted or ends meanwhile may be missing.
+/// Renewals change that order between time slices, so the leases are visited by id and then sorted.
+/// A lease that is granted or ends meanwhile may be missing.
 #[derive(Default)]
 struct LeaseListStream {
-    /// The version of the users and roles when the listing began. The listing restarts if it changes.
+    /// The version of the users and roles when the listing began. The listing restarts if it
+    /// changes.
     auth_version: u64,
     /// The lease id at which the next time slice continues.
     next_id: i64,
@@ -206,7 +232,8 @@ impl LeaseListStream {
         let permissions = cx.permissions()?;
         let store = cx.replica.store();
         let is_limited = permissions.check(KeyAccess::Read, &[0], &[0]).is_err();
-        let count = cx.shared.limits.keys_per_slice.div_ceil(if is_limited { CHECK_KEYS } else { 1 });
+        let count =
+            cx.shared.limits.keys_per_slice.div_ceil(if is_limited { CHECK_KEYS } else { 1 });
 
         let mut rest = store.leases_from(self.next_id);
         for lease in rest.by_ref().take(count) {
@@ -223,7 +250,10 @@ impl LeaseListStream {
 }
 
 impl CallStream<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse> for LeaseListStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<pb::LeaseLeasesResponse>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<pb::LeaseLeasesResponse>> {
         cx.wait_for_time_slice()?;
         cx.wait_until_caught_up()?;
         let auth_version = cx.replica.store().auth().version();
@@ -248,9 +278,11 @@ impl CallStream<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse> for LeaseListSt
 
 /// Serves a `LeaseKeepAlive` stream. All requests that have arrived are renewed by one command.
 ///
-/// As in etcd, a request for a lease that the caller may not use ends the stream, after the requests before it have got their responses.
+/// As in etcd, a request for a lease that the caller may not use ends the stream, after the
+/// requests before it have got their responses.
 ///
-/// The command may be [deferred](crate::service::admission::renewals). The stream's first command never is, because a client that opens a stream for each renewal awaits the response.
+/// The command may be [deferred](crate::service::admission::renewals). The stream's first command
+/// never is, because a client that opens a stream for each renewal awaits the response.
 #[derive(Default)]
 struct KeepAliveStream {
     /// The lease ids of the requests that have no response yet, oldest first.
@@ -262,17 +294,22 @@ struct KeepAliveStream {
     has_ended: bool,
     /// True once the stream has sent a response.
     has_responded: bool,
-    /// True if the requests in `ids` may be deferred: all earlier requests have their responses, and these are not proposed yet.
+    /// True if the requests in `ids` may be deferred: all earlier requests have their responses,
+    /// and these are not proposed yet.
     may_defer: bool,
 }
 
 impl KeepAliveStream {
-    /// Defers the pending renewals and returns true, unless the client may be awaiting them or one of the leases is about to expire.
+    /// Defers the pending renewals and returns true, unless the client may be awaiting them or one
+    /// of the leases is about to expire.
     fn defer(&self, cx: &HandlerContext<'_>) -> bool {
         let replica = &*cx.replica;
         let min_left_ms = MIN_LEFT_MS + replica.timing().settle_ms();
         let has_time = |id: &i64| {
-            replica.store().lease(*id).is_some_and(|lease| replica.lease_left_ms(lease) >= min_left_ms)
+            replica
+                .store()
+                .lease(*id)
+                .is_some_and(|lease| replica.lease_left_ms(lease) >= min_left_ms)
         };
 
         // A member that is behind overestimates the time that a lease has left.
@@ -284,23 +321,34 @@ impl KeepAliveStream {
             && cx.shared.renewals.borrow_mut().defer(cx.id, cx.state.client, cx.now_ms)
     }
 
-    /// Returns the command that renews the pending leases, up to the first one that the caller may not use.
+    /// Returns the command that renews the pending leases, up to the first one that the caller may
+    /// not use.
     ///
-    /// If the very first lease is forbidden, the command contains it anyway. This member's permissions may be out of date, so only apply may reject it.
+    /// If the very first lease is forbidden, the command contains it anyway. This member's
+    /// permissions may be out of date, so only apply may reject it.
     fn command(&mut self, cx: &HandlerContext<'_>) -> Command {
         let allowed = cx.permissions().map_or(0, |permissions| {
             let mut check = permissions.lease_checker(cx.replica.store());
             self.ids.iter().take_while(|id| check(**id).is_ok()).count()
         });
         self.proposed_count = allowed.max(1);
-        Command::Lease(LeaseCommand::Renew(self.ids.range(..self.proposed_count).copied().collect()))
+        Command::Lease(LeaseCommand::Renew(
+            self.ids.range(..self.proposed_count).copied().collect(),
+        ))
     }
 }
 
 impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> for KeepAliveStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<ResponseBatch<LeaseKeepAliveResponse>>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<ResponseBatch<LeaseKeepAliveResponse>>> {
         if self.ids.is_empty() {
-            return if self.has_ended { Ok(StreamStep::End) } else { Err(Suspend::WaitForEvent(None)) };
+            return if self.has_ended {
+                Ok(StreamStep::End)
+            } else {
+                Err(Suspend::WaitForEvent(None))
+            };
         }
         self.may_defer = self.may_defer && self.defer(cx);
         if self.may_defer {
@@ -309,7 +357,9 @@ impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> fo
 
         if !self.is_committed {
             match cx.commit(|cx| Ok(self.command(cx))) {
-                // A key that the caller may not use was attached to one of the leases before the command was applied. Build the command again, so that the leases before that one are renewed.
+                // A key that the caller may not use was attached to one of the leases before the
+                // command was applied. Build the command again, so that the leases before that one
+                // are renewed.
                 Err(Suspend::Fail(error))
                     if error == AuthError::PermissionDenied.into() && self.proposed_count > 1 =>
                 {
@@ -333,7 +383,8 @@ impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> fo
         self.is_committed = self.proposed_count > 0;
         self.may_defer = count == self.ids.len();
 
-        // A stream's first request is never deferred, so its response does not count against the client's quiet period.
+        // A stream's first request is never deferred, so its response does not count against the
+        // client's quiet period.
         if std::mem::replace(&mut self.has_responded, true) {
             let members = cx.replica.raft().configuration().members.len();
             cx.shared.renewals.borrow_mut().record_response(cx.state.client, members, cx.now_ms);
@@ -341,7 +392,8 @@ impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> fo
         Ok(StreamStep::More(ResponseBatch(self.ids.drain(..count).map(response).collect())))
     }
 
-    /// Also accepts requests while earlier ones are deferred, because a new request may be for a lease that is about to expire.
+    /// Also accepts requests while earlier ones are deferred, because a new request may be for a
+    /// lease that is about to expire.
     fn accepts_messages(&self) -> bool {
         self.ids.is_empty() || self.may_defer && self.ids.len() <= MAX_DEFERRED
     }

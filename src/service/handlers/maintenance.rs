@@ -1,13 +1,16 @@
-//! Handles `etcdserverpb.Maintenance` (alarms, status, hashes and leadership transfer), except for `Snapshot`.
+//! Handles `etcdserverpb.Maintenance` (alarms, status, hashes and leadership transfer), except for
+//! `Snapshot`.
 
-use super::admin::{not_leader, begin_transfer};
+use super::admin::{begin_transfer, not_leader};
 use crate::backup::{ETCD_STORAGE_VERSION, ETCD_VERSION};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::replica::ServerRole;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::Error;
-use crate::store::{StateHash, Version, StoreView};
+use crate::store::{StateHash, StoreView, Version};
 use crate::types::Revision;
 
 /// Lists the alarms. Clients cannot raise or disarm alarms, which clear by themselves.
@@ -24,7 +27,8 @@ pub(crate) fn alarm(
     let is_asked = |alarm: &AlarmType| {
         request.action() == AlarmAction::Get && [AlarmType::None, *alarm].contains(&request.alarm())
     };
-    let member = |alarm: AlarmType| pb::AlarmMember { member_id: header.member_id, alarm: alarm.into() };
+    let member =
+        |alarm: AlarmType| pb::AlarmMember { member_id: header.member_id, alarm: alarm.into() };
     let alarms = raised_alarms(cx).filter(is_asked).map(member).collect();
     Ok(pb::AlarmResponse { header: Some(header), alarms })
 }
@@ -42,7 +46,8 @@ pub(crate) fn status(
     let status = cx.replica.status();
     let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
     let header = cx.replica.header();
-    let alarm = |kind: AlarmType| format!("memberID:{} alarm:{}", header.member_id, kind.as_str_name());
+    let alarm =
+        |kind: AlarmType| format!("memberID:{} alarm:{}", header.member_id, kind.as_str_name());
     // Report at least 1, because etcdctl divides by this size.
     let db_size = cx.replica.store().payload_bytes().max(1) as i64;
     Ok(Box::new(pb::StatusResponse {
@@ -70,7 +75,8 @@ pub(crate) fn defragment(
     Ok(pb::DefragmentResponse { header: None })
 }
 
-/// Waits for a read index only while the store is still being recovered. Afterwards, the call needs no leader.
+/// Waits for a read index only while the store is still being recovered. Afterwards, the call needs
+/// no leader.
 fn wait_until_recovered(cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
     cx.require_caught_up().or_else(|_| cx.wait_until_readable(false))
 }
@@ -79,7 +85,11 @@ pub(crate) fn hash(
     _: &pb::HashRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<pb::HashRequest, pb::HashResponse>> {
-    begin_hash(None, |response| pb::HashResponse { header: response.header, hash: response.hash }, cx)
+    begin_hash(
+        None,
+        |response| pb::HashResponse { header: response.header, hash: response.hash },
+        cx,
+    )
 }
 
 pub(crate) fn hash_kv(
@@ -130,7 +140,8 @@ impl<Q, R> CallStream<Q, R> for HashStream<R> {
             return Err(Suspend::Yield);
         }
 
-        // Avoid 0 in the hash and the compacted revision, as etcd does. It reports -1 if there was no compaction.
+        // Avoid 0 in the hash and the compacted revision, as etcd does. It reports -1 if there was
+        // no compaction.
         let hash = ((self.hash.0 ^ self.hash.0 >> 32) as u32).max(1);
         let compacted = cx.replica.store().compacted().0.cast_signed();
         let compact_revision = if compacted == 0 { -1 } else { compacted };

@@ -1,12 +1,14 @@
-//! Contains the handler of each method, grouped by gRPC service. `context.rs` explains how to write a handler.
+//! Contains the handler of each method, grouped by gRPC service. `context.rs` explains how to write
+//! a handler.
 //!
-//! Three modules are shared by several handlers: `chunked_response.rs` (large responses in chunks), `txn_admission.rs` (checks and budgets of transactions) and `queue.rs` (locks and elections).
+//! Three modules are shared by several handlers: `chunked_response.rs` (large responses in chunks),
+//! `txn_admission.rs` (checks and budgets of transactions) and `queue.rs` (locks and elections).
 
 pub(super) mod admin;
-mod chunked_response;
 pub(super) mod auth;
 pub(super) mod backup;
 pub(super) mod browse;
+mod chunked_response;
 pub(super) mod cluster;
 pub(super) mod election;
 pub(super) mod health;

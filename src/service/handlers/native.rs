@@ -1,6 +1,8 @@
-//! Handles `api.KV`, the five-call API of the Go program that mökv replaces, and the first message of a pipeline.
+//! Handles `api.KV`, the five-call API of the Go program that mökv replaces, and the first message
+//! of a pipeline.
 //!
-//! `Get` can request a stale read. `List` cannot, because its request type must remain `google.protobuf.Empty`.
+//! `Get` can request a stale read. `List` cannot, because its request type must remain
+//! `google.protobuf.Empty`.
 
 use bytes::Bytes;
 
@@ -8,13 +10,19 @@ use crate::proto::api;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::mokv::v1::{PipelineLimits, PipelineResponse};
 use crate::replica::ServerView;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep,
+    Suspend,
+};
 use crate::service::error::Error;
 use crate::service::response::GetResponses;
-use crate::store::{CommandEffect, ViewPage, Version, StoreView};
+use crate::store::{CommandEffect, StoreView, Version, ViewPage};
 use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-pub(crate) fn get(request: &api::GetRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<GetResponses> {
+pub(crate) fn get(
+    request: &api::GetRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<GetResponses> {
     let key = checked_key(&request.key)?;
     cx.wait_until_readable(request.stale)?;
     let version = cx.replica.get(key).ok_or(Error::KeyNotFound)?.clone();
@@ -22,7 +30,10 @@ pub(crate) fn get(request: &api::GetRequest, cx: &mut HandlerContext<'_>) -> Han
     Ok(GetResponses([version].into()))
 }
 
-pub(crate) fn set(request: &api::SetRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<api::SetResponse> {
+pub(crate) fn set(
+    request: &api::SetRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<api::SetResponse> {
     let (header, _) = cx.commit(|_| Ok(set_command(request)?))?;
     Ok(set_response(header))
 }
@@ -51,12 +62,18 @@ pub(crate) fn delete_command(request: &api::DeleteRequest) -> Result<Command, Er
     Ok(Command::Delete { key: Bytes::copy_from_slice(checked_key(&request.key)?) })
 }
 
-pub(crate) fn delete_response(header: ResponseHeader, effect: &CommandEffect) -> api::DeleteResponse {
+pub(crate) fn delete_response(
+    header: ResponseHeader,
+    effect: &CommandEffect,
+) -> api::DeleteResponse {
     let revision = header.revision.cast_unsigned();
     api::DeleteResponse { ok: true, revision, deleted: *effect == CommandEffect::Changed }
 }
 
-pub(crate) fn list((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult<HandlerReply<(), GetResponses>> {
+pub(crate) fn list(
+    (): &(),
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<(), GetResponses>> {
     cx.wait_until_readable(false)?;
 
     Ok(HandlerReply::Stream(Box::new(ListPageStream {
@@ -65,7 +82,10 @@ pub(crate) fn list((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult<Handle
     })))
 }
 
-pub(crate) fn get_servers((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult<api::GetServersResponse> {
+pub(crate) fn get_servers(
+    (): &(),
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<api::GetServersResponse> {
     let server = |server: ServerView| api::Server {
         id: server.name,
         rpc_addr: server.rpc_addr,
@@ -86,9 +106,12 @@ pub(crate) fn get_servers((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult
     Ok(api::GetServersResponse { servers, non_voters, unconfirmed })
 }
 
-/// Waits for a leader to be elected, until the call runs out of time or a stopping server ends its handover.
+/// Waits for a leader to be elected, until the call runs out of time or a stopping server ends its
+/// handover.
 ///
-/// The client of mökv's Go predecessor calls `GetServers` when a connection breaks, which is during the election, and does not call it again. If the list has no leader, that client sends no more writes. An error has the same effect, so this wait never fails.
+/// The client of mökv's Go predecessor calls `GetServers` when a connection breaks, which is during
+/// the election, and does not call it again. If the list has no leader, that client sends no more
+/// writes. An error has the same effect, so this wait never fails.
 fn await_leader(cx: &HandlerContext<'_>) -> HandlerResult<()> {
     let stop_ms = cx.shared.handover_ends_ms(cx.replica).unwrap_or(u64::MAX);
     match cx.state.give_up_ms.min(stop_ms).saturating_sub(cx.now_ms) {
@@ -97,8 +120,12 @@ fn await_leader(cx: &HandlerContext<'_>) -> HandlerResult<()> {
     }
 }
 
-/// Returns the first message of a pipeline, which announces its limits. This needs no permission, because each call in the pipeline is checked individually.
-pub(crate) fn pipeline_limits((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult<PipelineResponse> {
+/// Returns the first message of a pipeline, which announces its limits. This needs no permission,
+/// because each call in the pipeline is checked individually.
+pub(crate) fn pipeline_limits(
+    (): &(),
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<PipelineResponse> {
     let limits = &cx.shared.limits;
     let limits = PipelineLimits {
         max_calls: limits.max_pipeline_calls() as u32,
@@ -129,7 +156,8 @@ impl CallStream<(), GetResponses> for ListPageStream {
             cx.release(BudgetKind::ResponseBytes);
             let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.chunk_bytes);
             self.page = page.ok_or(Error::ReadEnded)?;
-            // Skip keys that are not UTF-8. Keys are strings in this API, but etcd's API can write any bytes.
+            // Skip keys that are not UTF-8. Keys are strings in this API, but etcd's API can write
+            // any bytes.
             self.page.versions.retain(|version| str::from_utf8(version.key()).is_ok());
         }
         cx.reserve(

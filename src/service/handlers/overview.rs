@@ -1,12 +1,16 @@
-//! Handles `mokv.v1.Admin/Overview` and `Leases`, which give the web console the data that etcd's API lacks.
+//! Handles `mokv.v1.Admin/Overview` and `Leases`, which give the web console the data that etcd's
+//! API lacks.
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::admin::{alarm_names, certificate_warnings};
 use crate::proto::mokv::v1;
-use crate::replica::{MemberProgress, MemberStatusReport, ServerRole, ServerView, NotReadyReason};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, BudgetKind, CallStream};
+use crate::replica::{MemberProgress, MemberStatusReport, NotReadyReason, ServerRole, ServerView};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep,
+    Suspend,
+};
 use crate::store::Version;
 use crate::types::{Lease, NodeId};
 
@@ -41,7 +45,10 @@ struct OverviewStream {
 }
 
 impl CallStream<v1::OverviewRequest, v1::OverviewResponse> for OverviewStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<v1::OverviewResponse>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<v1::OverviewResponse>> {
         self.progress = self.progress.take().or_else(|| cx.replica.member_progress(cx.now_ms));
         let is_complete = self.progress.is_some() && cx.replica.has_reports(self.asked_ms);
         if !is_complete && cx.now_ms < self.asked_ms + max_wait_ms(cx) {
@@ -70,7 +77,8 @@ impl CallStream<v1::OverviewRequest, v1::OverviewResponse> for OverviewStream {
 impl OverviewStream {
     fn member(&self, server: ServerView, cx: &HandlerContext<'_>) -> v1::MemberOverview {
         let progress = self.progress.iter().flatten().find(|member| member.id == server.id);
-        let entry = cx.replica.listed_member_entries().into_iter().find(|entry| entry.node == server.id.0);
+        let entry =
+            cx.replica.listed_member_entries().into_iter().find(|entry| entry.node == server.id.0);
         let mut report = cx.replica.report_of(server.id, cx.now_ms);
         if let Some(report) = &mut report
             && report.role.is_learner()
@@ -96,9 +104,14 @@ impl OverviewStream {
     }
 }
 
-fn member_report(report: MemberStatusReport, id: NodeId, cx: &HandlerContext<'_>) -> v1::MemberReport {
+fn member_report(
+    report: MemberStatusReport,
+    id: NodeId,
+    cx: &HandlerContext<'_>,
+) -> v1::MemberReport {
     let condition = cx.replica.condition_of(id);
-    let not_ready = condition.not_ready_reason.and_then(|number| NotReadyReason::from_repr(number as usize));
+    let not_ready =
+        condition.not_ready_reason.and_then(|number| NotReadyReason::from_repr(number as usize));
     let buckets = report.traffic.buckets.iter();
     v1::MemberReport {
         version: report.version,
@@ -109,7 +122,11 @@ fn member_report(report: MemberStatusReport, id: NodeId, cx: &HandlerContext<'_>
         max_memory_bytes: report.max_memory_bytes,
         uptime_ms: report.traffic.at_ms,
         calls: buckets
-            .map(|bucket| v1::CallBucket { max_us: bucket.max_us, reads: bucket.reads, writes: bucket.writes })
+            .map(|bucket| v1::CallBucket {
+                max_us: bucket.max_us,
+                reads: bucket.reads,
+                writes: bucket.writes,
+            })
             .collect(),
         slow_disk_ms: condition.slow_disk_ms,
         slow_link_ms: condition.slow_link_ms,
@@ -149,7 +166,8 @@ pub(crate) fn leases(
     };
 
     let max_leases = if request.omits_keys { MAX_BARE_LEASES } else { MAX_LEASES };
-    let limit = if request.limit == 0 { max_leases } else { max_leases.min(request.limit as usize) };
+    let limit =
+        if request.limit == 0 { max_leases } else { max_leases.min(request.limit as usize) };
     let (leases, next) = {
         let mut rest = store.leases_from(request.from);
         (rest.by_ref().take(limit).map(describe).collect(), rest.next().map_or(0, |lease| lease.id))

@@ -1,10 +1,16 @@
-//! Implements the queue of keys behind a lock or an election, in the key layout of etcd's client libraries.
+//! Implements the queue of keys behind a lock or an election, in the key layout of etcd's client
+//! libraries.
 //!
-//! Each candidate creates the key `NAME/LEASE`. The key that was created first holds the lock. Every other candidate waits for the deletion of the key just before its own, so a release wakes only one candidate.
+//! Each candidate creates the key `NAME/LEASE`. The key that was created first holds the lock.
+//! Every other candidate waits for the deletion of the key just before its own, so a release wakes
+//! only one candidate.
 //!
-//! A call that ends without the lock withdraws its claim on the key (`store/lease/lock_claims.rs`). That deletes the key even if it is first in the queue. A shutdown waits up to a second for such withdrawals.
+//! A call that ends without the lock withdraws its claim on the key (`store/lease/lock_claims.rs`).
+//! That deletes the key even if it is first in the queue. A shutdown waits up to a second for such
+//! withdrawals.
 //!
-//! The key stays if the response was lost or the member has crashed. So after a failed call, a client must repeat the call or revoke its lease.
+//! The key stays if the response was lost or the member has crashed. So after a failed call, a
+//! client must repeat the call or revoke its lease.
 
 use bytes::Bytes;
 
@@ -15,11 +21,13 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::proto::v3electionpb::LeaderKey;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, CallState, CallStream};
+use crate::service::context::{
+    CallState, CallStream, HandlerContext, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::{Error, OverloadCause};
 use crate::service::watchers::WatcherSlot;
 use crate::store::{CommandEffect, EventFilter, RangeRead, Version};
-use crate::types::{LockClaim, Command, ClaimWithdrawal};
+use crate::types::{ClaimWithdrawal, Command, LockClaim};
 
 /// The TTL, in seconds, of the lease that is granted for a candidate whose request names none.
 const DEFAULT_TTL_S: i64 = 60;
@@ -43,7 +51,8 @@ impl LockQueue {
         [b"/", b"0"].map(|last| [name, last].concat().into())
     }
 
-    /// Finds the oldest key of the queue. With `before`, finds the newest key that was created before that revision instead. Yields until the search is complete.
+    /// Finds the oldest key of the queue. With `before`, finds the newest key that was created
+    /// before that revision instead. Yields until the search is complete.
     pub(crate) fn find(
         &mut self,
         before: Option<i64>,
@@ -71,10 +80,12 @@ impl LockQueue {
         Ok(self.search.take().and_then(|mut search| search.take(1).pop()))
     }
 
-    /// Adds a watcher that wakes the call at the next change of `key`, or of any key in the queue if `key` is `None`.
+    /// Adds a watcher that wakes the call at the next change of `key`, or of any key in the queue
+    /// if `key` is `None`.
     pub(crate) fn watch(&mut self, key: Option<&[u8]>, cx: &mut HandlerContext<'_>) {
         let (key, end) = key.map_or((&self.prefix[..], &self.end[..]), |key| (key, &[]));
-        let filter = EventFilter { key: key.into(), range_end: end.into(), ..EventFilter::default() };
+        let filter =
+            EventFilter { key: key.into(), range_end: end.into(), ..EventFilter::default() };
         let store = cx.replica.store();
         self.watchers.push(cx.watchers.add(
             cx.id,
@@ -97,19 +108,24 @@ impl LockQueue {
     }
 }
 
-/// A `Lock` or `Campaign` call: adds its key to the queue, and responds once that key is the oldest.
+/// A `Lock` or `Campaign` call: adds its key to the queue, and responds once that key is the
+/// oldest.
 pub(crate) struct LockCandidate<R> {
     queue: LockQueue,
     /// The candidate's key with its lease and creation revision. Joining the queue fills these in.
     leader_key: LeaderKey,
-    /// The value for the candidate's key. With `None`, a key that is already in the queue keeps its value.
+    /// The value for the candidate's key. With `None`, a key that is already in the queue keeps its
+    /// value.
     value: Option<Bytes>,
     stage: LockStage,
-    /// The id of the call's claim on its key. It is assigned at the first attempt to join the queue.
+    /// The id of the call's claim on its key. It is assigned at the first attempt to join the
+    /// queue.
     claim_id: Option<u64>,
-    /// The store's claim epoch when the call last proposed its claim. The claim has no effect in a later epoch.
+    /// The store's claim epoch when the call last proposed its claim. The claim has no effect in a
+    /// later epoch.
     epoch: u64,
-    /// True if an earlier call created the key. If that key is deleted while the lease still exists, this call joins the queue again instead of failing.
+    /// True if an earlier call created the key. If that key is deleted while the lease still
+    /// exists, this call joins the queue again instead of failing.
     is_retry: bool,
     /// True if the request names no lease, so that the call grants one itself.
     needs_own_lease: bool,
@@ -120,18 +136,16 @@ pub(crate) struct LockCandidate<R> {
 enum LockStage {
     /// The call is creating its key.
     Joining,
-    /// The store has rejected the key with this error. The call is revoking the lease that it granted for itself.
+    /// The store has rejected the key with this error. The call is revoking the lease that it
+    /// granted for itself.
     Rejected(Error),
     /// The call is searching for the key just before its own.
-    Searching {
-        has_waited: bool,
-    },
+    Searching { has_waited: bool },
     /// The call is waiting for the deletion of this key, which is just before its own.
     Behind(Version),
-    /// No older key exists. If the call has waited, it must confirm with a read index that its own key still exists.
-    First {
-        has_waited: bool,
-    },
+    /// No older key exists. If the call has waited, it must confirm with a read index that its own
+    /// key still exists.
+    First { has_waited: bool },
     /// The call has responded that the caller holds the lock.
     Granted,
 }
@@ -158,24 +172,32 @@ impl<R> LockCandidate<R> {
         }
     }
 
-    /// Creates the candidate's key, and first a lease if it has none. A key that already exists keeps its position in the queue.
+    /// Creates the candidate's key, and first a lease if it has none. A key that already exists
+    /// keeps its position in the queue.
     fn join(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let leader_key = &mut self.leader_key;
         if leader_key.lease == 0 {
-            leader_key.lease = lease::grant(&pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }, cx)?.id;
+            leader_key.lease =
+                lease::grant(&pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }, cx)?.id;
         }
 
-        let id = format!("{}{:x}", if leader_key.lease < 0 { "-" } else { "" }, leader_key.lease.unsigned_abs());
+        let id = format!(
+            "{}{:x}",
+            if leader_key.lease < 0 { "-" } else { "" },
+            leader_key.lease.unsigned_abs()
+        );
         leader_key.key = [&self.queue.prefix, id.as_bytes()].concat().into();
         let (_, CommandEffect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
-            // The claim had no effect, because another call's withdrawal has begun a new epoch. Claim again in the next time slice.
+            // The claim had no effect, because another call's withdrawal has begun a new epoch.
+            // Claim again in the next time slice.
             return Err(Suspend::Yield);
         };
 
         if let Some(Response::ResponseRange(range)) =
             response.responses.pop().and_then(|result| result.response)
         {
-            self.leader_key.rev = range.kvs.first().map_or(0, |leader_key| leader_key.create_revision);
+            self.leader_key.rev =
+                range.kvs.first().map_or(0, |leader_key| leader_key.create_revision);
         }
         self.stage = LockStage::Searching { has_waited: false };
         self.is_retry = response.succeeded;
@@ -186,7 +208,8 @@ impl<R> LockCandidate<R> {
     fn claim(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Command> {
         let LeaderKey { key, lease, .. } = self.leader_key.clone();
         let claim = LockClaim { key, lease, value: self.value.clone(), ..LockClaim::default() };
-        // Run the checks and the admission of the equivalent transaction. Its command is not needed.
+        // Run the checks and the admission of the equivalent transaction. Its command is not
+        // needed.
         txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
         self.claim_id = self.claim_id.or_else(|| claims.open(cx.replica));
@@ -197,14 +220,16 @@ impl<R> LockCandidate<R> {
         Ok(Command::Claim(Box::new(LockClaim { id, epoch: self.epoch, granted, ..claim })))
     }
 
-    /// Returns the command that removes the key of an ended call from the queue, or `None` if the call holds the lock or never joined.
+    /// Returns the command that removes the key of an ended call from the queue, or `None` if the
+    /// call holds the lock or never joined.
     fn withdrawal(&self, id: u64, state: &CallState) -> Option<Command> {
         let is_queued = match self.stage {
             LockStage::Joining | LockStage::Rejected(_) => false,
             LockStage::Granted => state.is_cancelled,
             LockStage::Searching { .. } | LockStage::Behind(_) | LockStage::First { .. } => true,
         };
-        // A claim with an unknown outcome may reach the log after this withdrawal. Raising the epoch makes it ineffective.
+        // A claim with an unknown outcome may reach the log after this withdrawal. Raising the
+        // epoch makes it ineffective.
         let min_epoch = if state.is_write_unresolved { self.epoch.saturating_add(1) } else { 0 };
         let withdrawal = ClaimWithdrawal { key: self.leader_key.key.clone(), id, min_epoch };
         (is_queued || state.is_write_unresolved).then(|| Command::Withdraw(Box::new(withdrawal)))
@@ -224,12 +249,16 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
                 joined => joined?,
             },
             LockStage::Rejected(cause) => {
-                return match lease::revoke(&pb::LeaseRevokeRequest { id: self.leader_key.lease }, cx) {
+                return match lease::revoke(
+                    &pb::LeaseRevokeRequest { id: self.leader_key.lease },
+                    cx,
+                ) {
                     Ok(_) | Err(Suspend::Fail(_)) => Err(cause.clone().into()),
                     Err(wait) => Err(wait),
                 };
             }
-            // Confirm with a quorum before granting the lock: the lease may have expired while this member was partitioned.
+            // Confirm with a quorum before granting the lock: the lease may have expired while this
+            // member was partitioned.
             LockStage::First { has_waited: true } => cx.wait_until_readable(false)?,
             _ => {}
         }
@@ -237,7 +266,8 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
         cx.wait_until_caught_up()?;
         // Check that the candidate's key still exists, and was not recreated.
         let created = |key: &[u8]| cx.replica.get(key).map(|version| version.fields().created);
-        if created(&self.leader_key.key).is_none_or(|at| at.0.cast_signed() != self.leader_key.rev) {
+        if created(&self.leader_key.key).is_none_or(|at| at.0.cast_signed() != self.leader_key.rev)
+        {
             if !self.is_retry || cx.replica.store().lease(self.leader_key.lease).is_none() {
                 return Err(Error::SessionExpired.into());
             }
@@ -251,10 +281,14 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
             LockStage::First { .. } | LockStage::Granted => {
                 self.queue.reset(cx);
                 self.stage = LockStage::Granted;
-                return Ok(StreamStep::Last((self.respond)(cx.replica.header(), self.leader_key.clone())));
+                return Ok(StreamStep::Last((self.respond)(
+                    cx.replica.header(),
+                    self.leader_key.clone(),
+                )));
             }
             LockStage::Behind(other) if created(other.key()) == Some(other.fields().created) => {
-                // The preceding key still exists, so wait until it or the candidate's own key changes.
+                // The preceding key still exists, so wait until it or the candidate's own key
+                // changes.
                 self.queue.reset(cx);
                 self.queue.watch(Some(other.key()), cx);
                 self.queue.watch(Some(&self.leader_key.key), cx);
@@ -276,7 +310,8 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
         self.queue.reset(cx);
         let Some(id) = self.claim_id else { return };
         if cx.state.applied.is_some() && !matches!(self.stage, LockStage::Rejected(_)) {
-            // The call was cancelled while its write was in flight. Process the result, so that the stage shows whether the key must be withdrawn.
+            // The call was cancelled while its write was in flight. Process the result, so that the
+            // stage shows whether the key must be withdrawn.
             let _ = self.join(cx);
         }
         let withdrawal = self.withdrawal(id, cx.state);
@@ -284,14 +319,16 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
     }
 }
 
-/// Returns the transaction that deletes a candidate's key, unless that key was recreated since the campaign.
+/// Returns the transaction that deletes a candidate's key, unless that key was recreated since the
+/// campaign.
 pub(crate) fn resign_txn(leader_key: &LeaderKey) -> TxnRequest {
     let delete = pb::DeleteRangeRequest { key: leader_key.key.clone(), ..Default::default() };
     let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
     TxnRequest { compare: vec![is_current(leader_key)], success, failure: Vec::new() }
 }
 
-/// Returns the transaction that changes a candidate's value, if its key still has the creation revision from the campaign.
+/// Returns the transaction that changes a candidate's value, if its key still has the creation
+/// revision from the campaign.
 pub(crate) fn proclaim_txn(leader_key: &LeaderKey, value: Bytes) -> TxnRequest {
     TxnRequest {
         compare: vec![is_current(leader_key)],
@@ -300,7 +337,8 @@ pub(crate) fn proclaim_txn(leader_key: &LeaderKey, value: Bytes) -> TxnRequest {
     }
 }
 
-/// Returns the put of a candidate's key. If `leader_key` names no lease, the key keeps its current lease.
+/// Returns the put of a candidate's key. If `leader_key` names no lease, the key keeps its current
+/// lease.
 fn put(leader_key: &LeaderKey, value: Bytes) -> RequestOp {
     let key = leader_key.key.clone();
     let lease = leader_key.lease;

@@ -1,14 +1,15 @@
-//! Handles `mokv.v1.Admin/SetQuota`, `DeleteQuota` and `Quotas`, which manage the size quotas of key prefixes. The store enforces the quotas (`store/quotas.rs`).
+//! Handles `mokv.v1.Admin/SetQuota`, `DeleteQuota` and `Quotas`, which manage the size quotas of
+//! key prefixes. The store enforces the quotas (`store/quotas.rs`).
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::browse::overlapping_quotas;
 use crate::proto::mokv::v1;
-use crate::service::context::{HandlerContext, HandlerResult, BudgetKind};
+use crate::service::context::{BudgetKind, HandlerContext, HandlerResult};
 use crate::service::error::Error;
 use crate::store::CommandEffect;
-use crate::types::{Command, StoreFormat, MAX_KEY_BYTES, PrefixQuota};
+use crate::types::{Command, MAX_KEY_BYTES, PrefixQuota, StoreFormat};
 
 pub(crate) fn set(
     request: &v1::SetQuotaRequest,
@@ -26,7 +27,9 @@ pub(crate) fn delete(
     request: &v1::DeleteQuotaRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<v1::DeleteQuotaResponse> {
-    Ok(v1::DeleteQuotaResponse { deleted: commit(&request.prefix, 0, cx)? == CommandEffect::Changed })
+    Ok(v1::DeleteQuotaResponse {
+        deleted: commit(&request.prefix, 0, cx)? == CommandEffect::Changed,
+    })
 }
 
 pub(crate) fn list(
@@ -40,7 +43,11 @@ pub(crate) fn list(
 }
 
 /// Commits the quota of a prefix. A limit of 0 deletes the quota.
-fn commit(prefix: &Bytes, limit_bytes: u64, cx: &mut HandlerContext<'_>) -> HandlerResult<CommandEffect> {
+fn commit(
+    prefix: &Bytes,
+    limit_bytes: u64,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<CommandEffect> {
     if !(1..=MAX_KEY_BYTES).contains(&prefix.len()) {
         return Err(Error::InvalidKey(prefix.len()).into());
     }

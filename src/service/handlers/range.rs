@@ -1,13 +1,16 @@
 //! Handles `etcdserverpb.KV/Range`.
 //!
-//! A large range collects its versions over many time slices, and is then sent in chunks (`chunked_response.rs`).
+//! A large range collects its versions over many time slices, and is then sent in chunks
+//! (`chunked_response.rs`).
 
-use super::chunked_response::{ChunkedResponse, COLLECTED_BYTES};
+use super::chunked_response::{COLLECTED_BYTES, ChunkedResponse};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::Error;
 use crate::service::response::{EncodeResponse, MessageChunk, SmallRange};
-use crate::store::{RevisionHold, ReaderKind, RangeRead, Version, check_range};
+use crate::store::{RangeRead, ReaderKind, RevisionHold, Version, check_range};
 
 /// A whole `RangeResponse`, or one chunk of a large one.
 pub type RangeChunk = MessageChunk<SmallRange>;
@@ -34,7 +37,8 @@ pub(crate) fn range(
         bytes += limits.chunk_bytes + max_keys * COLLECTED_BYTES;
     }
     if let Err(wait) = cx.reserve(BudgetKind::ResponseBytes, bytes) {
-        // Drop the collected versions, so that the call pins no memory while it waits. The next run reads them again.
+        // Drop the collected versions, so that the call pins no memory while it waits. The next run
+        // reads them again.
         cx.replica.reader().end_read(&mut reading);
         return Err(wait);
     }
@@ -42,9 +46,12 @@ pub(crate) fn range(
     if is_collected && bytes <= limits.chunk_bytes {
         let summary = reading.summary(cx.replica.header());
         let versions = reading.take(usize::MAX);
-        return Ok(
-            MessageChunk::Whole(SmallRange::new(summary, versions.into(), request.keys_only)).into()
-        );
+        return Ok(MessageChunk::Whole(SmallRange::new(
+            summary,
+            versions.into(),
+            request.keys_only,
+        ))
+        .into());
     }
 
     let mut large = LargeRange { collecting: Some(reading), sending: None };
@@ -54,7 +61,8 @@ pub(crate) fn range(
     Ok(HandlerReply::Stream(Box::new(large)))
 }
 
-/// Returns the memory to reserve for sending the collected versions. Their keys and values are shared with the store, so only one encoded chunk counts.
+/// Returns the memory to reserve for sending the collected versions. Their keys and values are
+/// shared with the store, so only one encoded chunk counts.
 fn sending_bytes(reading: &RangeRead, cx: &HandlerContext<'_>) -> usize {
     let largest_chunk_bytes = cx.shared.limits.chunk_bytes + cx.shared.limits.txn.bytes;
     reading.max_encoded_bytes().min(reading.result_count() * COLLECTED_BYTES + largest_chunk_bytes)
@@ -62,7 +70,8 @@ fn sending_bytes(reading: &RangeRead, cx: &HandlerContext<'_>) -> usize {
 
 /// Returns whether a request reads the current version of one key, without a filter.
 pub(crate) fn is_plain_get(request: &RangeRequest) -> bool {
-    // All fields are listed, so that a new field fails to compile until it is considered here. `point_response` handles `keys_only`.
+    // All fields are listed, so that a new field fails to compile until it is considered here.
+    // `point_response` handles `keys_only`.
     let RangeRequest {
         key: _,
         serializable: _,
@@ -101,7 +110,8 @@ pub(crate) fn point_response(
     MessageChunk::Whole(SmallRange::new(summary, version.into_iter().collect(), request.keys_only))
 }
 
-/// A large range, which first collects its versions and then sends them. Exactly one of the two fields is set.
+/// A large range, which first collects its versions and then sends them. Exactly one of the two
+/// fields is set.
 struct LargeRange {
     collecting: Option<RangeRead>,
     sending: Option<(ChunkedResponse, RevisionHold)>,
@@ -110,7 +120,8 @@ struct LargeRange {
 impl LargeRange {
     fn begin_sending(&mut self, cx: &mut HandlerContext<'_>) {
         self.sending = self.collecting.take().map(|reading| {
-            // The hold makes the collected versions count as history. If the store needs that memory, it drops the hold and the call ends.
+            // The hold makes the collected versions count as history. If the store needs that
+            // memory, it drops the hold and the call ends.
             let hold = cx.replica.reader().hold(reading.revision(), ReaderKind::Client);
             (ChunkedResponse::of_range(reading, cx.replica.header()), hold)
         });

@@ -1,11 +1,14 @@
-//! Handles `etcdserverpb.KV/RangeStream`: counts the keys of a range, and then sends them a page at a time. Unlike `Range`, it has no size limit.
+//! Handles `etcdserverpb.KV/RangeStream`: counts the keys of a range, and then sends them a page at
+//! a time. Unlike `Range`, it has no size limit.
 
 use prost::Message;
 
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::Error;
-use crate::store::{RangeRead, Version, StoreView, check_range, has_filters, is_by_key, messages};
+use crate::store::{RangeRead, StoreView, Version, check_range, has_filters, is_by_key, messages};
 use crate::types::Revision;
 
 pub(crate) fn range_stream(
@@ -22,7 +25,8 @@ pub(crate) fn range_stream(
 
     cx.wait_until_readable(request.serializable)?;
     let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
-    let counting = cx.replica.store().begin_read(RangeRequest { count_only: true, ..request.clone() })?;
+    let counting =
+        cx.replica.store().begin_read(RangeRequest { count_only: true, ..request.clone() })?;
     let view = cx.replica.reader().open_view(positive(request.revision).map(Revision))?;
     let limit = if request.count_only { Some(0) } else { positive(request.limit) };
 
@@ -53,7 +57,8 @@ impl RangePageStream {
         if !cx.replica.reader().advance_read(&mut self.counting, cx.shared.limits.keys_per_slice)? {
             return Err(Suspend::Yield);
         }
-        // If its versions were freed, the count has restarted at another revision, and no longer matches the view that the pages come from.
+        // If its versions were freed, the count has restarted at another revision, and no longer
+        // matches the view that the pages come from.
         if !cx.replica.store().is_open(&self.view)
             || self.counting.revision() != self.view.revision()
         {
@@ -61,14 +66,20 @@ impl RangePageStream {
         }
         let summary = self.counting.summary(cx.replica.header());
         let count = summary.count as usize;
-        self.summary = Some(RangeResponse { more: self.remaining_keys > 0 && count > self.remaining_keys, ..summary });
+        self.summary = Some(RangeResponse {
+            more: self.remaining_keys > 0 && count > self.remaining_keys,
+            ..summary
+        });
         self.remaining_keys = self.remaining_keys.min(count);
         Ok(())
     }
 }
 
 impl CallStream<RangeRequest, RangeStreamResponse> for RangePageStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<RangeStreamResponse>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<RangeStreamResponse>> {
         if self.summary.is_none() {
             self.count(cx)?;
         }
@@ -87,7 +98,11 @@ impl CallStream<RangeRequest, RangeStreamResponse> for RangePageStream {
         cx.reserve(BudgetKind::ResponseBytes, part.encoded_len())?;
         self.page.clear();
         let response = RangeStreamResponse { range_response: Some(part) };
-        Ok(if self.remaining_keys == 0 { StreamStep::Last(response) } else { StreamStep::More(response) })
+        Ok(if self.remaining_keys == 0 {
+            StreamStep::Last(response)
+        } else {
+            StreamStep::More(response)
+        })
     }
 
     fn close(&mut self, cx: &mut HandlerContext<'_>) {

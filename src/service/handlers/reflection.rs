@@ -12,7 +12,9 @@ use prost_reflect::{DescriptorPool, FileDescriptor};
 
 use crate::proto::DESCRIPTORS;
 use crate::proto::grpc::reflection::v1 as wire;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::GrpcCode;
 use wire::server_reflection_request::MessageRequest;
 use wire::server_reflection_response::MessageResponse;
@@ -38,10 +40,19 @@ struct ReflectionStream {
     has_ended: bool,
 }
 
-impl CallStream<wire::ServerReflectionRequest, wire::ServerReflectionResponse> for ReflectionStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<wire::ServerReflectionResponse>> {
+impl CallStream<wire::ServerReflectionRequest, wire::ServerReflectionResponse>
+    for ReflectionStream
+{
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<wire::ServerReflectionResponse>> {
         let Some(request) = self.requests.front() else {
-            return if self.has_ended { Ok(StreamStep::End) } else { Err(Suspend::WaitForEvent(None)) };
+            return if self.has_ended {
+                Ok(StreamStep::End)
+            } else {
+                Err(Suspend::WaitForEvent(None))
+            };
         };
         let response = REGISTRY.response(request.clone());
         cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
@@ -167,7 +178,8 @@ impl DescriptorRegistry {
         }))
     }
 
-    /// Returns an empty list of extensions for a known message. proto3 allows extensions only for options, and this server defines none.
+    /// Returns an empty list of extensions for a known message. proto3 allows extensions only for
+    /// options, and this server defines none.
     fn extensions(&self, name: &str) -> Result<MessageResponse, wire::ErrorResponse> {
         if !self.messages.contains(name) {
             return Err(not_found(format!("there is no message {name}")));
@@ -244,7 +256,7 @@ mod tests {
 
     #[test]
     fn every_method_of_the_protos_has_a_row_of_its_shape() {
-        use crate::service::{Method, CallShape};
+        use crate::service::{CallShape, Method};
         for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
             for service in &file.service {
                 for method in &service.method {

@@ -1,4 +1,5 @@
-//! Handles `mokv.v1.Admin/Top`: collects the load reports of all members (`record/counters.rs`), and adds them up.
+//! Handles `mokv.v1.Admin/Top`: collects the load reports of all members (`record/counters.rs`),
+//! and adds them up.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,7 +9,10 @@ use prost::Message;
 
 use super::overview::max_wait_ms;
 use crate::proto::mokv::v1::{Rates, TopRequest, TopResponse, TopRow};
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep,
+    Suspend,
+};
 
 pub(crate) fn top(
     _: &TopRequest,
@@ -29,14 +33,16 @@ impl CallStream<TopRequest, Box<TopResponse>> for TopStream {
             return Err(Suspend::Sleep(POLL_MS));
         }
         let report = |id| TopResponse::decode(cx.replica.usage_of(id, cx.now_ms)?).ok();
-        let response =
-            merge(cx.replica.listed_servers().into_iter().map(|server| (server.name, report(server.id))));
+        let response = merge(
+            cx.replica.listed_servers().into_iter().map(|server| (server.name, report(server.id))),
+        );
         cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
         Ok(StreamStep::Last(Box::new(response)))
     }
 }
 
-/// Merges the reports of the members, each given with its member's name. A member without a report is listed as missing.
+/// Merges the reports of the members, each given with its member's name. A member without a report
+/// is listed as missing.
 fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopResponse {
     let mut all = TopResponse::default();
     let mut counted_ms = Vec::new();
@@ -61,7 +67,8 @@ fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopRes
     }
 
     all.watches.sort_by_key(|watch| Reverse(watch.behind_revisions));
-    let caller = |row: &TopRow| row.example.as_ref().map(|call| (call.user.clone(), call.agent.clone()));
+    let caller =
+        |row: &TopRow| row.example.as_ref().map(|call| (call.user.clone(), call.agent.clone()));
     TopResponse {
         counted_ms: counted_ms.into_iter().min().unwrap_or(0),
         clients: merge_rows(all.clients, caller),
@@ -71,7 +78,8 @@ fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopRes
     }
 }
 
-/// Adds up the rows that have the same name and the same `kind`. A merged row keeps the example call of the row with the most bytes.
+/// Adds up the rows that have the same name and the same `kind`. A merged row keeps the example
+/// call of the row with the most bytes.
 fn merge_rows<K: Ord>(mut rows: Vec<TopRow>, kind: impl Fn(&TopRow) -> K) -> Vec<TopRow> {
     let bytes = |row: &TopRow| row.rates.unwrap_or_default().bytes;
     rows.sort_by(|a, b| bytes(b).total_cmp(&bytes(a)));
@@ -85,11 +93,13 @@ fn merge_rows<K: Ord>(mut rows: Vec<TopRow>, kind: impl Fn(&TopRow) -> K) -> Vec
     merged.into_values().collect()
 }
 
-/// Drops each prefix whose call rate equals that of a longer prefix, because its row adds no information. `rows` must be sorted by name.
+/// Drops each prefix whose call rate equals that of a longer prefix, because its row adds no
+/// information. `rows` must be sorted by name.
 fn without_repeats(rows: Vec<TopRow>) -> Vec<TopRow> {
     let calls = |row: &TopRow| row.rates.unwrap_or_default().calls;
     let is_repeated = |at: usize| {
-        let mut longer = rows[at + 1..].iter().take_while(|row| row.name.starts_with(&rows[at].name));
+        let mut longer =
+            rows[at + 1..].iter().take_while(|row| row.name.starts_with(&rows[at].name));
         longer.any(|row| (calls(row) - calls(&rows[at])).abs() < 1e-6 * calls(row))
     };
     (0..rows.len()).filter(|at| !is_repeated(*at)).map(|at| rows[at].clone()).collect()

@@ -1,17 +1,20 @@
-//! Validates a write transaction, and reserves the budgets for its estimated cost before it is proposed.
+//! Validates a write transaction, and reserves the budgets for its estimated cost before it is
+//! proposed.
 
 use prost::Message;
 
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
-use crate::service::context::{HandlerContext, HandlerResult, BudgetKind};
+use crate::service::context::{BudgetKind, HandlerContext, HandlerResult};
 use crate::service::error::Error;
 use crate::store::{TxnCost, TxnLimits, check_txn, deletes_own_put, is_read_only};
 use crate::types::{Command, StoreFormat};
 
-/// The maximum number of in-flight transactions whose cost could not be estimated reliably. Each is charged at least the key budget divided by this number.
+/// The maximum number of in-flight transactions whose cost could not be estimated reliably. Each is
+/// charged at least the key budget divided by this number.
 const MAX_UNCERTAIN_TXNS: usize = 64;
-/// The maximum size of a write that is encoded before its admission. It must be small, because no budget counts that encoded copy.
+/// The maximum size of a write that is encoded before its admission. It must be small, because no
+/// budget counts that encoded copy.
 pub(crate) const MAX_ENCODED_BYTES: usize = 8 << 10;
 
 /// Returns the encoding of a small transaction with writes, if it passes the checks of [`command`].
@@ -35,11 +38,14 @@ pub(super) fn command(request: TxnRequest, cx: &mut HandlerContext<'_>) -> Handl
 
 pub(super) fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error> {
     check_txn(request, limits)?;
-    // Measure the re-encoded size, which is what gets logged. It can exceed what the client sent, because some numbers have several encodings.
+    // Measure the re-encoded size, which is what gets logged. It can exceed what the client sent,
+    // because some numbers have several encodings.
     if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
-/// Returns whether a transaction uses only the current versions of single keys, and copies no value. Its cost then hardly depends on the writes before it, so it can be admitted in a group with them.
+/// Returns whether a transaction uses only the current versions of single keys, and copies no
+/// value. Its cost then hardly depends on the writes before it, so it can be admitted in a group
+/// with them.
 pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
     let is_single = |operation: &RequestOp| match &operation.request {
         Some(Request::RequestRange(range)) => range.range_end.is_empty() && range.revision <= 0,
@@ -52,12 +58,14 @@ pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
         && request.success.iter().chain(&request.failure).all(is_single)
 }
 
-/// Returns the key that estimating a transaction will probably look up, so that it can be prefetched.
+/// Returns the key that estimating a transaction will probably look up, so that it can be
+/// prefetched.
 pub(crate) fn likely_key(request: &TxnRequest) -> Option<&[u8]> {
     Some(&request.compare.first()?.key)
 }
 
-/// Estimates the cost of a transaction within `max_work`. Unless the transaction is small, first waits for a time slice.
+/// Estimates the cost of a transaction within `max_work`. Unless the transaction is small, first
+/// waits for a time slice.
 pub(super) fn estimate(
     request: &TxnRequest,
     max_work: usize,
@@ -70,7 +78,8 @@ pub(super) fn estimate(
     }
 }
 
-/// Waits until the call holds the budgets for the keys that a write transaction may visit, and for its response.
+/// Waits until the call holds the budgets for the keys that a write transaction may visit, and for
+/// its response.
 pub(crate) fn admit(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
     if !cx.replica.has_caught_up() {
         // The estimate depends on the data, so this member must catch up first.
@@ -88,7 +97,8 @@ pub(crate) fn admit(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> Handle
         store.check_uncharged_work(request)?;
     }
     if has_ranges && cx.replica.is_store_behind() {
-        // Earlier writes that are not applied yet may add many keys to the ranges, so the estimate may be far too low.
+        // Earlier writes that are not applied yet may add many keys to the ranges, so the estimate
+        // may be far too low.
         keys = keys.max(limits.txn_keys / MAX_UNCERTAIN_TXNS);
     }
     cx.reserve(BudgetKind::TxnKeys, keys)?;

@@ -1,10 +1,13 @@
 //! Rate-limits the log lines for watches that end as compacted.
 //!
-//! A restore ends all watches at once, and the operator must learn which clients to restart. So a client with many watches, or a client that retries in a loop, must not crowd out the lines of other clients. The lines per minute are limited for each connection, for each address, and in total. A final line counts the watches that were left out.
+//! A restore ends all watches at once, and the operator must learn which clients to restart. So a
+//! client with many watches, or a client that retries in a loop, must not crowd out the lines of
+//! other clients. The lines per minute are limited for each connection, for each address, and in
+//! total. A final line counts the watches that were left out.
 
 use std::net::SocketAddr;
 
-use super::ended::{LogReason, CallRecord};
+use super::ended::{CallRecord, LogReason};
 
 /// The period to which the limits on log lines apply.
 const INTERVAL_MS: u64 = 60_000;
@@ -51,7 +54,8 @@ impl CompactedWatches {
         None
     }
 
-    /// Ends the interval if it is over. Returns the record for its final line, if any watches were suppressed.
+    /// Ends the interval if it is over. Returns the record for its final line, if any watches were
+    /// suppressed.
     pub(in crate::service) fn tick(&mut self, now_ms: u64) -> Option<(LogReason, CallRecord)> {
         if now_ms < self.ends_at_ms {
             return None;

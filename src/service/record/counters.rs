@@ -1,15 +1,23 @@
-//! Counts this member's calls by client, prefix and key, while `mokv top` requests these statistics.
+//! Counts this member's calls by client, prefix and key, while `mokv top` requests these
+//! statistics.
 //!
-//! All amounts decay each second, and so does the time span that they cover. Their quotient is a moving average that is accurate from the first second on.
+//! All amounts decay each second, and so does the time span that they cover. Their quotient is a
+//! moving average that is accurate from the first second on.
 //!
-//! A call is counted for the first three prefixes of its key that end with `/` or `:`. A range is counted for the common prefix of its keys, and the load of a transaction is divided among its first eight keys. Watch events are counted for the watching client, but for no prefix. A prefix is not displayed if it only repeats a longer prefix.
+//! A call is counted for the first three prefixes of its key that end with `/` or `:`. A range is
+//! counted for the common prefix of its keys, and the load of a transaction is divided among its
+//! first eight keys. Watch events are counted for the watching client, but for no prefix. A prefix
+//! is not displayed if it only repeats a longer prefix.
 //!
-//! A call is counted when it ends, and a large response while it is sent. Each request on a stream counts as a call, and a waiting lock as a watch. A client without a user is identified by the common name of its certificate. If a client stops reading, its watch appears as behind only once that client's HTTP/2 window is full.
+//! A call is counted when it ends, and a large response while it is sent. Each request on a stream
+//! counts as a call, and a waiting lock as a watch. A client without a user is identified by the
+//! common name of its certificate. If a client stops reading, its watch appears as behind only once
+//! that client's HTTP/2 window is full.
 
 use smallvec::SmallVec;
 
 use super::subject::{KeySpan, visit_spans};
-use super::table::{LoadRow, CallSample, LoadTable, CallLoad};
+use super::table::{CallLoad, CallSample, LoadRow, LoadTable};
 use crate::proto::mokv::v1;
 use crate::service::methods::Request;
 use crate::service::watchers::range_prefix;
@@ -37,7 +45,8 @@ pub(in crate::service) struct CallCounters {
     total: CallLoad,
     began_ms: u64,
     reported_ms: u64,
-    /// The time span that the amounts cover, up to `reported_ms`. It decays by the same factor as the amounts.
+    /// The time span that the amounts cover, up to `reported_ms`. It decays by the same factor as
+    /// the amounts.
     covered_ms: f64,
     /// A reused buffer for the name of a client's row.
     name: Vec<u8>,
@@ -48,8 +57,14 @@ impl CallCounters {
         CallCounters { began_ms: now_ms, reported_ms: now_ms, ..CallCounters::default() }
     }
 
-    /// Counts the load of a call, or of a part of a call. The keys come from `request`, and those in `sample` are ignored.
-    pub(in crate::service) fn add(&mut self, sample: CallSample<'_>, request: &Request, usage: CallLoad) {
+    /// Counts the load of a call, or of a part of a call. The keys come from `request`, and those
+    /// in `sample` are ignored.
+    pub(in crate::service) fn add(
+        &mut self,
+        sample: CallSample<'_>,
+        request: &Request,
+        usage: CallLoad,
+    ) {
         let mut spans = SmallVec::<KeySpan<'_>, 2>::new();
         visit_spans(request, &mut |span| {
             if spans.len() < MAX_SPANS && spans.iter().all(|known| known.key != span.key) {
@@ -60,7 +75,11 @@ impl CallCounters {
         self.total.add(usage);
         self.write_client_name(sample);
         let example = match spans.first() {
-            Some(span) => CallSample { key: truncate_key(&span.key), range_end: truncate_key(&span.range_end), ..sample },
+            Some(span) => CallSample {
+                key: truncate_key(&span.key),
+                range_end: truncate_key(&span.range_end),
+                ..sample
+            },
             None => sample,
         };
         self.clients.add(&self.name, usage, example);
@@ -100,7 +119,10 @@ impl CallCounters {
         };
         let host = |row: &LoadRow| {
             let identity = row.example().identity;
-            identity.addr.map_or_else(|| identity.address(), |addr| addr.ip().to_string()).into_bytes()
+            identity
+                .addr
+                .map_or_else(|| identity.address(), |addr| addr.ip().to_string())
+                .into_bytes()
         };
 
         let report = v1::TopResponse {
@@ -120,7 +142,8 @@ impl CallCounters {
         report
     }
 
-    /// Writes the name of a client's row into `self.name`. The name omits the port, because many programs open a new connection for each call.
+    /// Writes the name of a client's row into `self.name`. The name omits the port, because many
+    /// programs open a new connection for each call.
     fn write_client_name(&mut self, CallSample { identity, user, .. }: CallSample<'_>) {
         let ip = identity.addr.map_or(0, |addr| match addr.ip() {
             std::net::IpAddr::V4(ip) => ip.to_bits().into(),
@@ -130,7 +153,8 @@ impl CallCounters {
         self.name.extend_from_slice(&ip.to_le_bytes());
         self.name.extend_from_slice(&user.0.to_le_bytes());
         self.name.extend_from_slice(identity.agent.as_bytes());
-        // A zero byte separates the user agent from the certificate name, because no HTTP header contains one.
+        // A zero byte separates the user agent from the certificate name, because no HTTP header
+        // contains one.
         self.name.push(0);
         self.name.extend_from_slice(identity.certificate.as_deref().unwrap_or_default().as_bytes());
     }

@@ -7,7 +7,7 @@ use strum::IntoStaticStr;
 
 use super::subject::CallSubject;
 use crate::replica::BackpressureReason;
-use crate::service::error::{GrpcCode, Error, WriteOutcome};
+use crate::service::error::{Error, GrpcCode, WriteOutcome};
 use crate::service::methods::Method;
 use crate::service::user_agent::UserAgent;
 use crate::store::{AuthError, StoreError};
@@ -49,7 +49,8 @@ pub struct CallRecord {
 pub enum LogReason {
     /// The call was slow. The number counts other slow calls that were not logged.
     Slow(u64),
-    /// A watch of the call's stream ended as compacted. The number counts other such watches that were not logged.
+    /// A watch of the call's stream ended as compacted. The number counts other such watches that
+    /// were not logged.
     CompactedWatch(u64),
     /// The call may have changed users, roles, quotas, members or the leader.
     Change,
@@ -102,14 +103,16 @@ pub(in crate::service) struct CallTrace {
     pub(in crate::service) times: CallTimes,
     /// The time at which the call's current wait began.
     pub(in crate::service) since_ms: u64,
-    /// The recorder's total time of apply lag when the current wait began. Its increase during the wait is attributed to the store.
+    /// The recorder's total time of apply lag when the current wait began. Its increase during the
+    /// wait is attributed to the store.
     pub(in crate::service) behind_ms: u64,
     pub(in crate::service) response_bytes: u64,
     /// The client has sent a request on its stream.
     pub(in crate::service) has_requests: bool,
     /// True once the last response has been passed to the transport.
     pub(in crate::service) has_responded: bool,
-    /// The record of a write, begun when it is proposed. Afterwards the caller's name could not always be found, because the write may delete that user or change its id.
+    /// The record of a write, begun when it is proposed. Afterwards the caller's name could not
+    /// always be found, because the write may delete that user or change its id.
     pub(in crate::service) draft: Option<Box<CallRecord>>,
 }
 
@@ -132,7 +135,8 @@ impl CallOutcome {
             _ => error.code() == GrpcCode::ResourceExhausted,
         };
         match error {
-            // A missing key is a normal result, and the two other errors report writes that were executed.
+            // A missing key is a normal result, and the two other errors report writes that were
+            // executed.
             Error::KeyNotFound | Error::Unsent | Error::PrevKvsUnsent(..) => CallOutcome::Ok,
             _ if error.outcome() == WriteOutcome::Unknown => CallOutcome::Unknown(error.reason()),
             _ if is_rejection => CallOutcome::Refused(error.reason()),
@@ -144,7 +148,9 @@ impl CallOutcome {
     #[must_use]
     pub fn reason(self) -> Option<&'static str> {
         match self {
-            CallOutcome::Failed(reason) | CallOutcome::Refused(reason) | CallOutcome::Unknown(reason) => Some(reason),
+            CallOutcome::Failed(reason)
+            | CallOutcome::Refused(reason)
+            | CallOutcome::Unknown(reason) => Some(reason),
             CallOutcome::Ok | CallOutcome::Cancelled => None,
         }
     }
@@ -154,7 +160,9 @@ impl CallTimes {
     /// Returns the whole duration.
     #[must_use]
     pub fn total_ms(self) -> u64 {
-        let CallTimes { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } = self;
+        let CallTimes {
+            request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, ..
+        } = self;
         [request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms]
             .map(u64::from)
             .iter()

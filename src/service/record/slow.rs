@@ -1,10 +1,11 @@
 //! Rate-limits the log of slow calls.
 //!
-//! One large read delays many small calls, and their log lines must not hide it. So each interval keeps only the slowest call of each method, and the slowest of those are logged together.
+//! One large read delays many small calls, and their log lines must not hide it. So each interval
+//! keeps only the slowest call of each method, and the slowest of those are logged together.
 
 use std::cmp::Reverse;
 
-use super::ended::{LogReason, CallRecord};
+use super::ended::{CallRecord, LogReason};
 use crate::service::methods::Method;
 
 /// The minimum time between two reports of slow calls.
@@ -41,12 +42,16 @@ impl SlowCalls {
         self.count > 0 && now_ms >= self.next_at_ms
     }
 
-    /// Takes the slowest calls for logging. The first one carries the number of calls that are left out.
+    /// Takes the slowest calls for logging. The first one carries the number of calls that are left
+    /// out.
     pub(in crate::service) fn take(&mut self, now_ms: u64) -> Vec<(LogReason, CallRecord)> {
         self.next_at_ms = now_ms + INTERVAL_MS;
         self.slowest.sort_by_key(|record| Reverse(record.times.total_ms()));
         self.slowest.truncate(MAX_LINES);
         let mut omitted_count = std::mem::take(&mut self.count) - self.slowest.len() as u64;
-        self.slowest.drain(..).map(|record| (LogReason::Slow(std::mem::take(&mut omitted_count)), record)).collect()
+        self.slowest
+            .drain(..)
+            .map(|record| (LogReason::Slow(std::mem::take(&mut omitted_count)), record))
+            .collect()
     }
 }

@@ -14,7 +14,9 @@ use crate::proto::v3lockpb::LockRequest;
 use crate::service::handlers::browse;
 use crate::service::handlers::key_ttl::PutTtlRequest;
 use crate::service::methods::{Method, MethodMode, Request, RequiredPermission};
-use crate::store::{ApplyOutcome, AuthStore, EventCursor, CommandEffect, ExpiredLease, Store, is_read_only};
+use crate::store::{
+    ApplyOutcome, AuthStore, CommandEffect, EventCursor, ExpiredLease, Store, is_read_only,
+};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The maximum number of keys and ranges in a record.
@@ -25,7 +27,8 @@ const MAX_NAME_BYTES: usize = 512;
 /// The keys and other objects that a call has named, and the changes that it has made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallSubject {
-    /// The keys and ranges of the call. A write transaction lists only its writes, and after its execution only those of the branch that ran.
+    /// The keys and ranges of the call. A write transaction lists only its writes, and after its
+    /// execution only those of the branch that ran.
     pub spans: Vec<KeySpan<'static>>,
     /// The number of keys and ranges that did not fit into `spans`.
     pub omitted: u64,
@@ -89,13 +92,17 @@ impl CallSubject {
     pub(in crate::service) fn of_expiry(expiry: ExpiredLease, store: &Store) -> CallSubject {
         let ExpiredLease { id, revision, deleted } = expiry;
         let facts = vec![("lease", format!("{id:x}"))];
-        let mut subject =
-            CallSubject { facts, revision: (deleted > 0).then_some(revision), ..CallSubject::default() };
+        let mut subject = CallSubject {
+            facts,
+            revision: (deleted > 0).then_some(revision),
+            ..CallSubject::default()
+        };
         subject.add_deletes(revision, deleted, store);
         subject
     }
 
-    /// Truncates each unknown user name at its first colon. A client may have sent `NAME:PASSWORD` as the name, and the password must not be logged.
+    /// Truncates each unknown user name at its first colon. A client may have sent `NAME:PASSWORD`
+    /// as the name, and the password must not be logged.
     pub(in crate::service) fn truncate_unknown_users(&mut self, auth: &AuthStore) {
         for (_, name) in self.facts.iter_mut().filter(|(kind, _)| *kind == "user") {
             if let Some(colon) = name.find(':')
@@ -116,9 +123,11 @@ impl CallSubject {
         self.omitted = (count - self.spans.len()) as u64;
     }
 
-    /// Adds a span, or counts it as omitted if the record is full. With `only_writes`, a read is ignored.
+    /// Adds a span, or counts it as omitted if the record is full. With `only_writes`, a read is
+    /// ignored.
     pub(in crate::service) fn add_span(&mut self, only_writes: bool, span: KeySpan<'_>) {
-        // Truncate the keys, because a rejected request may have keys that are longer than the store allows.
+        // Truncate the keys, because a rejected request may have keys that are longer than the
+        // store allows.
         let cut = |bytes: &[u8]| Cow::Owned(bytes[..bytes.len().min(MAX_KEY_BYTES + 1)].to_vec());
         if only_writes && span.operation == SpanOperation::Read {
             return;
@@ -201,7 +210,9 @@ pub(in crate::service) fn is_administrative(request: &Request) -> bool {
 /// Returns whether a method changes users, roles, quotas, members or the leader.
 pub(in crate::service) fn is_admin_change(method: Method) -> bool {
     let row = method.row();
-    row.permission == RequiredPermission::Root && row.mode == MethodMode::Write && method != Method::Compact
+    row.permission == RequiredPermission::Root
+        && row.mode == MethodMode::Write
+        && method != Method::Compact
 }
 
 /// Passes the keys and ranges of a request to `visit`.
@@ -234,8 +245,12 @@ pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(KeySp
             (Read, &create.key, &create.range_end)
         }
         Request::Unlock(unlock) => (Delete, &unlock.key, &[]),
-        Request::Proclaim(proclaim) if let Some(leader_key) = &proclaim.leader => (Put, &leader_key.key, &[]),
-        Request::Resign(resign) if let Some(leader_key) = &resign.leader => (Delete, &leader_key.key, &[]),
+        Request::Proclaim(proclaim) if let Some(leader_key) = &proclaim.leader => {
+            (Put, &leader_key.key, &[])
+        }
+        Request::Resign(resign) if let Some(leader_key) = &resign.leader => {
+            (Delete, &leader_key.key, &[])
+        }
         Request::RoleGrantPermission(grant) if let Some(permission) = &grant.perm => {
             (Permit, &permission.key, &permission.range_end)
         }
@@ -247,7 +262,8 @@ pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(KeySp
     visit(KeySpan::new(operation, key, range_end));
 }
 
-/// Visits the keys of a transaction's operations, and then those of its compares. With a `response`, visits only the branch that was executed, and otherwise both.
+/// Visits the keys of a transaction's operations, and then those of its compares. With a
+/// `response`, visits only the branch that was executed, and otherwise both.
 fn visit_txn<'a>(
     txn: &'a TxnRequest,
     response: Option<&TxnResponse>,
@@ -262,22 +278,27 @@ fn visit_txn<'a>(
                 Some(Step::RequestRange(range)) => {
                     visit(KeySpan::new(SpanOperation::Read, &range.key, &range.range_end))
                 }
-                Some(Step::RequestPut(put)) => visit(KeySpan::new(SpanOperation::Put, &put.key, &[])),
+                Some(Step::RequestPut(put)) => {
+                    visit(KeySpan::new(SpanOperation::Put, &put.key, &[]))
+                }
                 Some(Step::RequestDeleteRange(delete)) => {
                     visit(KeySpan::new(SpanOperation::Delete, &delete.key, &delete.range_end));
                 }
                 Some(Step::RequestTxn(inner)) => {
-                    let inner_response = response.and_then(|executed| match &executed.responses.get(at)?.response {
-                        Some(Answer::ResponseTxn(inner_response)) => Some(inner_response),
-                        _ => None,
-                    });
+                    let inner_response =
+                        response.and_then(|executed| match &executed.responses.get(at)?.response {
+                            Some(Answer::ResponseTxn(inner_response)) => Some(inner_response),
+                            _ => None,
+                        });
                     visit_txn(inner, inner_response, visit);
                 }
                 None => {}
             }
         }
     }
-    txn.compare.iter().for_each(|compare| visit(KeySpan::new(SpanOperation::Read, &compare.key, &compare.range_end)));
+    txn.compare.iter().for_each(|compare| {
+        visit(KeySpan::new(SpanOperation::Read, &compare.key, &compare.range_end))
+    });
 }
 
 /// Returns the numbers of keys that a transaction has put and has deleted.
@@ -314,18 +335,24 @@ fn facts(request: &Request) -> Vec<(&'static str, String)> {
         Request::RoleGet(get) => vec![role(&get.role)],
         Request::RoleDelete(delete) => vec![role(&delete.role)],
         Request::RoleGrantPermission(grant) => {
-            let kind =
-                grant.perm.as_ref().map(|permission| ("permission", permission.perm_type().as_str_name().into()));
+            let kind = grant
+                .perm
+                .as_ref()
+                .map(|permission| ("permission", permission.perm_type().as_str_name().into()));
             [role(&grant.name)].into_iter().chain(kind).collect()
         }
         Request::RoleRevokePermission(revoke) => vec![role(&revoke.role)],
-        Request::MemberAdd(add) => vec![urls(&add.peer_urls), ("learner", add.is_learner.to_string())],
+        Request::MemberAdd(add) => {
+            vec![urls(&add.peer_urls), ("learner", add.is_learner.to_string())]
+        }
         Request::MemberUpdate(update) => vec![member(update.id), urls(&update.peer_urls)],
         Request::MemberPromote(promote) => vec![member(promote.id)],
         Request::MemberRemove(remove) => vec![member(remove.id)],
         Request::MoveLeader(transfer) => vec![member(transfer.target_id)],
         Request::Remove(remove) => vec![("member", remove.name.clone())],
-        Request::TransferLeadership(transfer) if !transfer.to.is_empty() => vec![("member", transfer.to.clone())],
+        Request::TransferLeadership(transfer) if !transfer.to.is_empty() => {
+            vec![("member", transfer.to.clone())]
+        }
         Request::LeaseGrant(grant) => vec![("ttl", grant.ttl.to_string()), lease(grant.id)],
         Request::PutTtl(put) => vec![("ttl", put.ttl_s.to_string())],
         Request::LeaseRevoke(revoke) => vec![lease(revoke.id)],

@@ -1,6 +1,8 @@
 //! Finds the names (clients, prefixes or keys) with the highest load, in a table of fixed size.
 //!
-//! Load has four metrics: calls, bytes, time and errors. When the table is full, only the top rows by each metric are kept. Hundreds of new names arrive between two such evictions, so a name with a hundredth of any metric's total stays in the table.
+//! Load has four metrics: calls, bytes, time and errors. When the table is full, only the top rows
+//! by each metric are kept. Hundreds of new names arrive between two such evictions, so a name with
+//! a hundredth of any metric's total stays in the table.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -19,7 +21,8 @@ const MAX_ROWS: usize = 1024;
 const KEPT_ROWS: usize = 64;
 /// When choosing a row's example call, this many bytes weigh as much as one call.
 const CALL_BYTES: f64 = 1024.0;
-/// A decaying amount below this value becomes zero. Otherwise the last error would forever account for 100% of all errors.
+/// A decaying amount below this value becomes zero. Otherwise the last error would forever account
+/// for 100% of all errors.
 const MIN_AMOUNT: f64 = 0.05;
 
 /// The four metrics of load: calls, bytes, milliseconds and errors.
@@ -48,7 +51,8 @@ pub(super) struct LoadRow {
     method: Method,
     key: Vec<u8>,
     range_end: Vec<u8>,
-    /// The weight by which the example call leads over all other calls of this row, as in the Boyer-Moore majority vote. The example is replaced when this becomes negative.
+    /// The weight by which the example call leads over all other calls of this row, as in the
+    /// Boyer-Moore majority vote. The example is replaced when this becomes negative.
     example_margin: f64,
 }
 
@@ -86,10 +90,20 @@ impl LoadTable {
         let range_end = range_end.to_vec();
         let name = SmallVec::from(name);
         let example_margin = usage.weight();
-        self.insert(LoadRow { name, usage, identity, user, method, key, range_end, example_margin });
+        self.insert(LoadRow {
+            name,
+            usage,
+            identity,
+            user,
+            method,
+            key,
+            range_end,
+            example_margin,
+        });
     }
 
-    /// Multiplies all amounts by a factor below 1, and removes the rows whose load has become negligible.
+    /// Multiplies all amounts by a factor below 1, and removes the rows whose load has become
+    /// negligible.
     pub(super) fn decay(&mut self, factor: f64) {
         self.0.retain(|row| {
             row.usage = row.usage.decayed(factor);
@@ -133,7 +147,8 @@ impl LoadRow {
     }
 }
 
-/// Hashes a name with a fixed seed. No secret is needed, because collisions cost little in a table of this size.
+/// Hashes a name with a fixed seed. No secret is needed, because collisions cost little in a table
+/// of this size.
 fn hash(name: &[u8]) -> u64 {
     FixedState::default().hash_one(name)
 }
@@ -189,7 +204,11 @@ mod tests {
             if number % 100 == 0 {
                 table.add(b"row", CallLoad([1.0, 1e6, 0.0, 0.0]), sample(&identity, b"large"));
             }
-            table.add(b"row", CallLoad([1.0, 10.0, 0.0, 0.0]), sample(&identity, &number.to_le_bytes()));
+            table.add(
+                b"row",
+                CallLoad([1.0, 10.0, 0.0, 0.0]),
+                sample(&identity, &number.to_le_bytes()),
+            );
         }
         assert_eq!(table.top_rows(1)[0].example().key, b"large");
         table.decay(1e-9);

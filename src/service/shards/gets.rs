@@ -1,4 +1,5 @@
-//! Batches the reads of single keys, so that the work on the service's executor does not grow with their number.
+//! Batches the reads of single keys, so that the work on the service's executor does not grow with
+//! their number.
 //!
 //! ```text
 //!   connection's worker       service                          owner of the keys
@@ -9,7 +10,9 @@
 //!   Reopen ─────────────────> an ordinary call for each forbidden key, and each value beyond the worker's budget
 //! ```
 //!
-//! The first get of a batch is an ordinary call, and its checks apply to the whole batch (`dispatch/batches.rs`). Stale gets take the same path without the read index, so they see every write that this member has acknowledged.
+//! The first get of a batch is an ordinary call, and its checks apply to the whole batch
+//! (`dispatch/batches.rs`). Stale gets take the same path without the read index, so they see every
+//! write that this member has acknowledged.
 
 use std::sync::Arc;
 
@@ -26,7 +29,8 @@ use crate::service::response::GetResponses;
 use crate::store::{PREFETCH_KEYS, ReadableKeys, Version, check_range};
 use crate::types::MAX_KEY_BYTES;
 
-/// The gets that a worker received in one iteration of its event loop, and that need the same checks.
+/// The gets that a worker received in one iteration of its event loop, and that need the same
+/// checks.
 #[derive(Debug)]
 pub struct GetBatch {
     pub(in crate::service) first: BatchedGet,
@@ -40,7 +44,8 @@ pub struct GetBatch {
 #[derive(Debug)]
 pub struct ShardGets {
     pub(in crate::service) gets: Vec<BatchedGet>,
-    /// The response header. It describes the store after all changes that the owner receives before these gets.
+    /// The response header. It describes the store after all changes that the owner receives before
+    /// these gets.
     pub(in crate::service) header: ResponseHeader,
     /// The key ranges that the caller may read, as of `header`.
     pub(in crate::service) readable: ReadableKeys,
@@ -54,13 +59,17 @@ pub struct ShardGets {
 pub(in crate::service) struct BatchedGet {
     pub(in crate::service) id: CallId,
     pub(in crate::service) envelope: Arc<CallEnvelope>,
-    /// The result of the look-up: `Some(None)` if the key does not exist. It stays `None` if the caller may not read the key.
+    /// The result of the look-up: `Some(None)` if the key does not exist. It stays `None` if the
+    /// caller may not read the key.
     version: Option<Option<Version>>,
 }
 
 impl BatchedGet {
     /// Returns the call as a get, or the envelope if it cannot join a batch.
-    pub(super) fn new(id: CallId, envelope: Arc<CallEnvelope>) -> Result<BatchedGet, Arc<CallEnvelope>> {
+    pub(super) fn new(
+        id: CallId,
+        envelope: Arc<CallEnvelope>,
+    ) -> Result<BatchedGet, Arc<CallEnvelope>> {
         let is_valid = match &envelope.request {
             Request::Get(get) => (1..=MAX_KEY_BYTES).contains(&get.key.len()),
             Request::Range(range) => is_plain_get(range) && check_range(range).is_ok(),
@@ -87,7 +96,8 @@ impl BatchedGet {
         point_key(&self.envelope.request).expect("a get has one key")
     }
 
-    /// Returns everything that the service's checks depend on, apart from the key. Gets can share a batch only if these values are equal.
+    /// Returns everything that the service's checks depend on, apart from the key. Gets can share a
+    /// batch only if these values are equal.
     fn batch_key(&self) -> (impl PartialEq, &CallerCredential) {
         let CallEnvelope { head, request, .. } = &*self.envelope;
         ((head.access, head.requires_leader, is_stale(request)), &head.credential)

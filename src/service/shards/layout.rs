@@ -7,7 +7,8 @@ use foldhash::quality::FixedState;
 
 use crate::service::call_id::SERVICE_EXECUTOR;
 
-/// With at least this many executors, the first one gets no connections or shard, and only orders and applies writes. With fewer, it would be underused.
+/// With at least this many executors, the first one gets no connections or shard, and only orders
+/// and applies writes. With fewer, it would be underused.
 const DEDICATED_FROM: usize = 4;
 
 /// The roles of a server's executors.
@@ -48,7 +49,8 @@ mod tests {
         let percentages = |executors| {
             let mut counts = vec![0; executors];
             for number in 0..100_000 {
-                counts[ExecutorLayout { executors }.owner(format!("/pods/{number:09}").as_bytes())] += 1;
+                counts[ExecutorLayout { executors }
+                    .owner(format!("/pods/{number:09}").as_bytes())] += 1;
             }
             Vec::from_iter(counts.iter().map(|count| (count + 2_500) / 5_000 * 5))
         };

@@ -1,6 +1,8 @@
 //! Defines the messages between the service and the other executors.
 //!
-//! The messages from one executor to another arrive in order. So a get arrives after the changes that it must see. Likewise, once a watch stream is recalled because it has lost a permission, no later event reaches it on the worker.
+//! The messages from one executor to another arrive in order. So a get arrives after the changes
+//! that it must see. Likewise, once a watch stream is recalled because it has lost a permission, no
+//! later event reaches it on the worker.
 
 use std::sync::Arc;
 
@@ -8,7 +10,7 @@ use super::gets::{GetBatch, ShardGets};
 use super::writes::{WriteGroup, WriteResults};
 use crate::service::call::{CallInput, CallOutput};
 use crate::service::call_id::CallId;
-use crate::service::offload::{RelayBatch, OffloadedWatchers, RelayReport, ReturnedStream};
+use crate::service::offload::{OffloadedWatchers, RelayBatch, RelayReport, ReturnedStream};
 use crate::store::Version;
 
 /// A message between executors.
@@ -30,7 +32,8 @@ pub enum ExecutorMessage {
     Writes(Box<WriteGroup>),
     /// Returns the results of grouped writes to the executor that has their connections.
     Written(WriteResults),
-    /// Updates the receiver's shard with these versions. They may include only a part of the last revision.
+    /// Updates the receiver's shard with these versions. They may include only a part of the last
+    /// revision.
     Changes(Vec<Version>),
     /// Empties the receiver's shard, because the store was cleared.
     Clear,

@@ -4,9 +4,13 @@
 //!   a batch of events ── index ──> the queue of each stream ── its client's credit ──> a response
 //! ```
 //!
-//! A stream whose queue is full is returned to the service, which then reads its events from the store. That is expensive for the first executor, so a queue is large enough for a burst: one batch of writes can produce megabytes of events, however fast the client reads. A stream with a long queue is also returned if other streams need the memory.
+//! A stream whose queue is full is returned to the service, which then reads its events from the
+//! store. That is expensive for the first executor, so a queue is large enough for a burst: one
+//! batch of writes can produce megabytes of events, however fast the client reads. A stream with a
+//! long queue is also returned if other streams need the memory.
 //!
-//! All streams are returned once none of them gets events, because each write wakes every worker that has an offloaded stream.
+//! All streams are returned once none of them gets events, because each write wakes every worker
+//! that has an offloaded stream.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,24 +19,29 @@ use crate::service::admission::limits::ClientLimits;
 use crate::service::call::CallOutput;
 use crate::service::call_id::CallId;
 use crate::service::handlers::watch::RESPONSE_OVERHEAD_BYTES;
-use crate::service::offload::{RelayBatch, OffloadedWatchers, RelayReport, ReturnedStream};
 use crate::service::methods::Response;
+use crate::service::offload::{OffloadedWatchers, RelayBatch, RelayReport, ReturnedStream};
 use crate::service::response::{ResponseBatch, WatchChunk};
-use crate::service::watchers::{WatcherSlot, WatcherRegistry};
+use crate::service::watchers::{WatcherRegistry, WatcherSlot};
 use crate::store::{StoreEvent, StoreEvents};
 use crate::types::Revision;
 
-/// The streams are returned to the service after this many consecutive batches without a matching event. The threshold rises by one for each stream, because returning a stream costs about as much as a batch.
+/// The streams are returned to the service after this many consecutive batches without a matching
+/// event. The threshold rises by one for each stream, because returning a stream costs about as
+/// much as a batch.
 const QUIET_BATCHES: usize = 8;
 
-/// A stream's queue may grow to the worker's budget divided by this number, or to [`ClientLimits::max_relayed_bytes`] if that is larger.
+/// A stream's queue may grow to the worker's budget divided by this number, or to
+/// [`ClientLimits::max_relayed_bytes`] if that is larger.
 const BURST_DIVISOR: usize = 4;
-/// Queues above [`ClientLimits::max_relayed_bytes`] are tolerated only while all queues together use at most the worker's budget divided by this number.
+/// Queues above [`ClientLimits::max_relayed_bytes`] are tolerated only while all queues together
+/// use at most the worker's budget divided by this number.
 const CROWDED_DIVISOR: usize = 2;
 
 /// The watch streams that are offloaded to one worker, with their queued events.
 pub(super) struct EventRelay {
-    /// The watchers of all streams. They always stay parked, and serve only as an index from keys to streams.
+    /// The watchers of all streams. They always stay parked, and serve only as an index from keys
+    /// to streams.
     watchers: WatcherRegistry<CallId>,
     streams: BTreeMap<CallId, RelayQueue>,
     /// The header of the last batch.
@@ -54,7 +63,8 @@ struct RelayQueue {
     len_bytes: usize,
     /// The size of the queued events of the newest revision.
     revision_bytes: usize,
-    /// True once the queue has stopped accepting events. Its newest revision may then be incomplete.
+    /// True once the queue has stopped accepting events. Its newest revision may then be
+    /// incomplete.
     is_full: bool,
     sent_bytes: usize,
 }
@@ -76,8 +86,10 @@ impl RelayQueue {
 
     /// Returns whether the queue exceeds its own limit.
     fn is_too_long(&self, limits: &ClientLimits) -> bool {
-        // A response must end with a whole revision. If that could exceed the size at which a response needs fragments, allow no burst, because only the service can send fragments.
-        let may_need_fragments = limits.chunk_bytes + self.revision_bytes > limits.max_relayed_bytes();
+        // A response must end with a whole revision. If that could exceed the size at which a
+        // response needs fragments, allow no burst, because only the service can send fragments.
+        let may_need_fragments =
+            limits.chunk_bytes + self.revision_bytes > limits.max_relayed_bytes();
         let burst_bytes = if may_need_fragments { 0 } else { limits.shard_bytes / BURST_DIVISOR };
         self.len_bytes > limits.max_relayed_bytes().max(burst_bytes)
     }
@@ -110,7 +122,8 @@ impl EventRelay {
         self.streams.is_empty()
     }
 
-    /// Chooses a stream to return to the service: any stream if all have been quiet for long, or else the one with the longest queue if other streams need its memory.
+    /// Chooses a stream to return to the service: any stream if all have been quiet for long, or
+    /// else the one with the longest queue if other streams need its memory.
     pub(super) fn next_to_return(&self, limits: &ClientLimits) -> Option<CallId> {
         if self.quiet_batches >= QUIET_BATCHES + self.streams.len() {
             return self.streams.keys().next().copied();
@@ -123,7 +136,11 @@ impl EventRelay {
         (longest.len_bytes > limits.max_relayed_bytes()).then_some(*id)
     }
 
-    pub(super) fn add_stream(&mut self, call: CallId, OffloadedWatchers(watchers): OffloadedWatchers) {
+    pub(super) fn add_stream(
+        &mut self,
+        call: CallId,
+        OffloadedWatchers(watchers): OffloadedWatchers,
+    ) {
         let mut queue = RelayQueue::default();
         for (id, filter, next) in watchers {
             let slot = self.watchers.add(call, filter, next, Revision(0));
@@ -134,7 +151,9 @@ impl EventRelay {
         self.quiet_batches = 0;
     }
 
-    /// Adds the events of a batch to the queues of the matching streams. A queue becomes full if it is too long, or if all queues together exceed `free_bytes`. Returns the streams whose queues were empty before, or are full now.
+    /// Adds the events of a batch to the queues of the matching streams. A queue becomes full if it
+    /// is too long, or if all queues together exceed `free_bytes`. Returns the streams whose queues
+    /// were empty before, or are full now.
     pub(super) fn enqueue(
         &mut self,
         batch: &RelayBatch,
@@ -164,14 +183,16 @@ impl EventRelay {
         calls
     }
 
-    /// Removes whole revisions from a stream's queue until their size reaches `max_bytes`. Returns that size and the response, or `None` if no event is queued.
+    /// Removes whole revisions from a stream's queue until their size reaches `max_bytes`. Returns
+    /// that size and the response, or `None` if no event is queued.
     pub(super) fn respond(&mut self, id: CallId, max_bytes: usize) -> Option<(usize, CallOutput)> {
         let queue = self.streams.get_mut(&id)?;
         let mut taken = Vec::new();
         let mut bytes = 0;
         let mut last = Revision(0);
-        while let Some((slot, event)) =
-            queue.events.pop_front_if(|(_, next)| bytes < max_bytes || next.version.revision() == last)
+        while let Some((slot, event)) = queue
+            .events
+            .pop_front_if(|(_, next)| bytes < max_bytes || next.version.revision() == last)
         {
             bytes = bytes + size(&event);
             last = event.version.revision();
@@ -197,19 +218,24 @@ impl EventRelay {
         let mut taken = taken.into_iter().peekable();
         let mut chunks = Vec::new();
         while let Some(&(slot, _)) = taken.peek() {
-            let events = std::iter::from_fn(|| taken.next_if(|next| next.0 == slot)).map(|pair| pair.1);
+            let events =
+                std::iter::from_fn(|| taken.next_if(|next| next.0 == slot)).map(|pair| pair.1);
             let events: StoreEvents = events.collect();
             let state = &mut self.watchers[slot].state;
             state.record_events(events.last().expect("the slot has one").version.revision());
-            let head =
-                WatchResponse { header: Some(header), watch_id: state.id, ..<_>::default() };
+            let head = WatchResponse { header: Some(header), watch_id: state.id, ..<_>::default() };
             chunks.push(WatchChunk::new(events).with_head(head, 0));
         }
         Some((bytes, CallOutput::More(Response::Watch(ResponseBatch(chunks)))))
     }
 
-    /// Removes an offloaded stream and drops its queue. Returns the state from which the service continues it.
-    pub(super) fn return_stream(&mut self, id: CallId, awaits_credit: bool) -> Option<ReturnedStream> {
+    /// Removes an offloaded stream and drops its queue. Returns the state from which the service
+    /// continues it.
+    pub(super) fn return_stream(
+        &mut self,
+        id: CallId,
+        awaits_credit: bool,
+    ) -> Option<ReturnedStream> {
         let queue = self.streams.remove(&id)?;
         self.queued_bytes -= queue.len_bytes;
         let needed = self.first_unsent(&queue);
@@ -224,12 +250,14 @@ impl EventRelay {
         Some(ReturnedStream { watchers, awaits_credit, sent_bytes: queue.sent_bytes })
     }
 
-    /// Returns a progress report for the service, or `None` if nothing has changed since the last report.
+    /// Returns a progress report for the service, or `None` if nothing has changed since the last
+    /// report.
     pub(super) fn report(&mut self, executor: u16) -> Option<RelayReport> {
         let needed = self.streams.values().map(|queue| self.first_unsent(queue)).min();
         let needed = needed.unwrap_or(self.reported);
         let sent_events = std::mem::take(&mut self.watchers.sent_events);
-        let has_progress = std::mem::replace(&mut self.reported, needed) != needed || sent_events > 0;
+        let has_progress =
+            std::mem::replace(&mut self.reported, needed) != needed || sent_events > 0;
         has_progress.then_some(RelayReport { executor, needed, sent_events })
     }
 
@@ -251,8 +279,8 @@ mod tests {
     use crate::service::call::CallInput;
     use crate::service::shards::layout::ExecutorLayout;
     use crate::service::shards::messages::ExecutorMessage;
-    use crate::service::shards::shard::{WorkerShard, ShardAction};
-    use crate::store::{EventFilter, VersionFields, Version};
+    use crate::service::shards::shard::{ShardAction, WorkerShard};
+    use crate::store::{EventFilter, Version, VersionFields};
 
     const KIB: usize = 1 << 10;
     const MIB: usize = 1 << 20;
@@ -277,7 +305,10 @@ mod tests {
             let mut shard = WorkerShard::new(1, ExecutorLayout { executors: 4 }, limits, 1);
             for stream in 0..streams {
                 let filter = EventFilter { key: [stream].into(), ..EventFilter::default() };
-                shard.receive(ExecutorMessage::Lend(id(stream), OffloadedWatchers(vec![(0, filter, Revision(1))])));
+                shard.receive(ExecutorMessage::Lend(
+                    id(stream),
+                    OffloadedWatchers(vec![(0, filter, Revision(1))]),
+                ));
             }
             Worker { shard, revision: Revision(1), returned: Vec::new(), sent_events: 0 }
         }
@@ -290,8 +321,14 @@ mod tests {
                 self.revision = self.revision.next();
                 let revision = self.revision;
                 let created = self.revision;
-                let item =
-                    VersionFields { key, value: Some(&value), revision, created, writes: 1, lease: 0 };
+                let item = VersionFields {
+                    key,
+                    value: Some(&value),
+                    revision,
+                    created,
+                    writes: 1,
+                    lease: 0,
+                };
                 StoreEvent { version: Version::new(&item), previous: None }
             };
             let events = (0..count).map(event).collect();

@@ -1,6 +1,9 @@
-//! Implements the part of the service that runs on a worker. It batches the gets and the small writes of the worker's connections (`gets.rs`, `writes.rs`), looks up gets in its shard of the keys, and sends the events of busy watch streams (`relay.rs`).
+//! Implements the part of the service that runs on a worker. It batches the gets and the small
+//! writes of the worker's connections (`gets.rs`, `writes.rs`), looks up gets in its shard of the
+//! keys, and sends the events of busy watch streams (`relay.rs`).
 //!
-//! A worker has no information on the leader or on users. It never waits for memory: a response that does not fit in its own budget is left to the service.
+//! A worker has no information on the leader or on users. It never waits for memory: a response
+//! that does not fit in its own budget is left to the service.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -14,29 +17,34 @@ use super::writes::{GroupableWrite, OpenGroup};
 use crate::service::admission::limits::ClientLimits;
 use crate::service::call::{CallEnvelope, CallInput, CallOutput};
 use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
-use crate::service::offload::RelayBatch;
 use crate::service::methods::MethodMode;
+use crate::service::offload::RelayBatch;
 use crate::service::response::EncodeResponse;
-use crate::store::{StoreGarbage, PREFETCH_KEYS, KeyTable, Version};
+use crate::store::{KeyTable, PREFETCH_KEYS, StoreGarbage, Version};
 
-/// The maximum number of open get batches, and of open write groups. It is small because each new request is compared with all of them.
+/// The maximum number of open get batches, and of open write groups. It is small because each new
+/// request is compared with all of them.
 const MAX_OPEN_BATCHES: usize = 8;
 
-/// The state machine of one worker: its shard of the keys, its open batches, and its offloaded watch streams.
+/// The state machine of one worker: its shard of the keys, its open batches, and its offloaded
+/// watch streams.
 pub struct WorkerShard {
     executor: usize,
     layout: ExecutorLayout,
     limits: ClientLimits,
-    /// The current version of each key in this shard. The versions share their memory with the store.
+    /// The current version of each key in this shard. The versions share their memory with the
+    /// store.
     pub keys: KeyTable<Version>,
     /// The number of changes and gets processed since the last [`ExecutorMessage::Processed`].
     unreported_keys: usize,
     /// The batches of gets that were collected since the last flush.
     open_batches: Vec<GetBatch>,
-    /// The groups of small writes that were collected since the last flush. A client address has at most one open group.
+    /// The groups of small writes that were collected since the last flush. A client address has at
+    /// most one open group.
     groups: Vec<OpenGroup>,
     relay: EventRelay,
-    /// For each call with an unread response that this worker produced: the response's size, and whether it is the call's last.
+    /// For each call with an unread response that this worker produced: the response's size, and
+    /// whether it is the call's last.
     unread: BTreeMap<CallId, (usize, bool)>,
     unread_bytes: usize,
     actions: VecDeque<ShardAction>,
@@ -56,7 +64,12 @@ pub enum ShardAction {
 impl WorkerShard {
     /// Creates the shard of a worker, without keys.
     #[must_use]
-    pub fn new(executor: usize, layout: ExecutorLayout, limits: ClientLimits, hash_seed: u64) -> WorkerShard {
+    pub fn new(
+        executor: usize,
+        layout: ExecutorLayout,
+        limits: ClientLimits,
+        hash_seed: u64,
+    ) -> WorkerShard {
         WorkerShard {
             executor,
             layout,
@@ -79,20 +92,26 @@ impl WorkerShard {
                 Ok(get) => self.add_get(get),
                 Err(envelope) => self.open(id, envelope),
             },
-            CallInput::Close | CallInput::Cancel if self.unread.get(&id).is_some_and(|(_, last)| *last) => {
+            CallInput::Close | CallInput::Cancel
+                if self.unread.get(&id).is_some_and(|(_, last)| *last) =>
+            {
                 self.output(id, CallOutput::End(Ok(None)));
             }
             CallInput::Cancel => {
-                // Send the open batches first. The service would ignore a cancellation that arrives before its call.
+                // Send the open batches first. The service would ignore a cancellation that arrives
+                // before its call.
                 self.flush();
                 self.forward_to_service(id, input);
             }
-            CallInput::Credit if self.release_response(id) && self.relay.contains(id) => self.relay_to(id),
+            CallInput::Credit if self.release_response(id) && self.relay.contains(id) => {
+                self.relay_to(id)
+            }
             input => self.forward_to_service(id, input),
         }
     }
 
-    /// Sends the collected gets and writes to the service. Call this at the end of each event-loop iteration that had an input.
+    /// Sends the collected gets and writes to the service. Call this at the end of each event-loop
+    /// iteration that had an input.
     pub fn flush(&mut self) {
         self.flush_writes();
         self.flush_gets();
@@ -118,7 +137,8 @@ impl WorkerShard {
         }
     }
 
-    /// Reports the progress of the offloaded watch streams to the service. Call this a few times per second.
+    /// Reports the progress of the offloaded watch streams to the service. Call this a few times
+    /// per second.
     pub fn report(&mut self) {
         if let Some(report) = self.relay.report(self.executor as u16) {
             self.send(SERVICE_EXECUTOR, ExecutorMessage::RelayProgress(report));
@@ -137,7 +157,8 @@ impl WorkerShard {
     }
 
     fn forward_to_service(&mut self, id: CallId, input: CallInput) {
-        self.actions.push_back(ShardAction::Send(SERVICE_EXECUTOR, ExecutorMessage::Input(id, input)));
+        self.actions
+            .push_back(ShardAction::Send(SERVICE_EXECUTOR, ExecutorMessage::Input(id, input)));
     }
 
     fn add_get(&mut self, get: BatchedGet) {
@@ -156,7 +177,8 @@ impl WorkerShard {
         self.actions.extend(self.open_batches.drain(..).map(send));
     }
 
-    /// Handles a new call that is not a get: adds it to a group of writes if possible, or else forwards it to the service.
+    /// Handles a new call that is not a get: adds it to a group of writes if possible, or else
+    /// forwards it to the service.
     fn open(&mut self, id: CallId, envelope: Arc<CallEnvelope>) {
         match GroupableWrite::new(id, envelope, self.limits.txn) {
             Ok(write) => self.add_write(write),
@@ -226,7 +248,8 @@ impl WorkerShard {
         self.send(group.origin(), ExecutorMessage::Found(group));
     }
 
-    /// Counts processed changes and gets, and reports them to the service once there are enough to justify a message.
+    /// Counts processed changes and gets, and reports them to the service once there are enough to
+    /// justify a message.
     fn count_processed(&mut self, keys: usize) {
         self.unreported_keys += keys;
         if self.unreported_keys >= self.limits.keys_per_slice {
@@ -235,7 +258,8 @@ impl WorkerShard {
         }
     }
 
-    /// Responds to looked-up gets of this worker's connections. Sends a get back to the service if its key is forbidden, or if its value exceeds this worker's budget.
+    /// Responds to looked-up gets of this worker's connections. Sends a get back to the service if
+    /// its key is forbidden, or if its value exceeds this worker's budget.
     fn respond_to_gets(&mut self, mut group: ShardGets) {
         for mut get in std::mem::take(&mut group.gets) {
             let result = get.take_result(group.header);
@@ -293,7 +317,8 @@ impl WorkerShard {
         self.output(id, output);
     }
 
-    /// Releases the memory of a call's unread response. Returns false if this worker had produced none for that call.
+    /// Releases the memory of a call's unread response. Returns false if this worker had produced
+    /// none for that call.
     fn release_response(&mut self, id: CallId) -> bool {
         self.unread.remove(&id).inspect(|(bytes, _)| self.unread_bytes -= bytes).is_some()
     }

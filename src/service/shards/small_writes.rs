@@ -1,4 +1,5 @@
-//! Exposes the stateless parts of the write handlers, so that a worker can build the commands and responses of grouped writes (`writes.rs`).
+//! Exposes the stateless parts of the write handlers, so that a worker can build the commands and
+//! responses of grouped writes (`writes.rs`).
 
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::error::Error;
@@ -8,7 +9,8 @@ use crate::service::response::MessageChunk;
 use crate::store::{CommandEffect, TxnLimits};
 use crate::types::Command;
 
-/// Returns the command for a valid put or delete of one key. Returns `None` if the request reads the key's value, because it then needs a budget.
+/// Returns the command for a valid put or delete of one key. Returns `None` if the request reads
+/// the key's value, because it then needs a budget.
 pub(super) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
     match request {
         Request::Set(set) => native::set_command(set).ok(),

@@ -1,4 +1,5 @@
-//! Groups the small writes of a worker, so that the service has little more to do for each write than to apply it.
+//! Groups the small writes of a worker, so that the service has little more to do for each write
+//! than to apply it.
 //!
 //! ```text
 //!   connection's worker                  service (`dispatch/groups.rs`)
@@ -8,9 +9,14 @@
 //!   builds the responses <────────────── Written
 //! ```
 //!
-//! The writes of a group have the same client address, credential and lane. So one check of the member's state and of the login covers all of them, and they count against one client in the fair queue. Since a lane holds one kind of write, a put cannot skip the wait for memory by being grouped with a delete. A lone write is sent as an ordinary call.
+//! The writes of a group have the same client address, credential and lane. So one check of the
+//! member's state and of the login covers all of them, and they count against one client in the
+//! fair queue. Since a lane holds one kind of write, a put cannot skip the wait for memory by being
+//! grouped with a delete. A lone write is sent as an ordinary call.
 //!
-//! Concurrent calls have no guaranteed order. But a program that sends a put and then a delete without waiting gets that order on a server with one executor, and should not lose it on several. So a write that cannot join the open group of its address closes that group first.
+//! Concurrent calls have no guaranteed order. But a program that sends a put and then a delete
+//! without waiting gets that order on a server with one executor, and should not lose it on
+//! several. So a write that cannot join the open group of its address closes that group first.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -28,7 +34,8 @@ use crate::service::methods::Request;
 use crate::store::{CommandEffect, TxnLimits};
 use crate::types::{EntryBuilder, EntryKind, Revision, UserId};
 
-/// A group is sent as soon as it reaches this size, without waiting for the end of the event-loop iteration.
+/// A group is sent as soon as it reaches this size, without waiting for the end of the event-loop
+/// iteration.
 const MAX_GROUP_BYTES: usize = 128 << 10;
 
 /// A valid write whose command depends on no state of the service.
@@ -38,7 +45,8 @@ pub(in crate::service) struct SmallWrite {
     pub(in crate::service) envelope: Arc<CallEnvelope>,
     /// The size of the write's command, not counting the user that the service adds.
     pub(in crate::service) len_bytes: usize,
-    /// True if the request is a transaction. With this flag the service need not read other requests, whose memory is in another core's cache.
+    /// True if the request is a transaction. With this flag the service need not read other
+    /// requests, whose memory is in another core's cache.
     is_txn: bool,
 }
 
@@ -55,13 +63,15 @@ pub(super) struct OpenGroup {
     len_bytes: usize,
 }
 
-/// Two or more writes that a worker received in one iteration of its event loop, and that need the same checks.
+/// Two or more writes that a worker received in one iteration of its event loop, and that need the
+/// same checks.
 #[derive(Debug)]
 pub struct WriteGroup {
     pub(in crate::service) lane: WriteLane,
     /// The writes that the service has not yet passed to the replica.
     pub(in crate::service) writes: VecDeque<SmallWrite>,
-    /// The encoded commands of all writes, without a user. The service adds the user when it proposes them.
+    /// The encoded commands of all writes, without a user. The service adds the user when it
+    /// proposes them.
     commands: EntryBuilder,
     /// The size of the leading commands that the service has already passed to the replica.
     taken_bytes: usize,
@@ -127,7 +137,8 @@ impl GroupableWrite {
         self.write.envelope.head.client
     }
 
-    /// Returns everything that the service's checks and queues depend on, apart from the keys and the deadline. Writes can share a group only if these values are equal.
+    /// Returns everything that the service's checks and queues depend on, apart from the keys and
+    /// the deadline. Writes can share a group only if these values are equal.
     fn group_key(&self) -> (WriteLane, IpAddr, impl PartialEq, &CallerCredential) {
         let head = &self.write.envelope.head;
         (self.lane, head.client, (head.access, head.requires_leader), &head.credential)
@@ -157,7 +168,8 @@ impl OpenGroup {
         self.len_bytes >= MAX_GROUP_BYTES
     }
 
-    /// Encodes the writes into a group for the service. If there is only one write, returns it as `Err`, to be sent as an ordinary call.
+    /// Encodes the writes into a group for the service. If there is only one write, returns it as
+    /// `Err`, to be sent as an ordinary call.
     pub(super) fn close(mut self) -> Result<WriteGroup, SmallWrite> {
         if self.candidates.len() == 1 {
             return Err(self.candidates.remove(0).write);
@@ -175,7 +187,9 @@ impl OpenGroup {
         for GroupableWrite { write, command, .. } in self.candidates {
             match command {
                 CallWrite::Command(command) => group.commands.push(&command),
-                CallWrite::EncodedTxn(user) => group.commands.push_txn(write.envelope.txn_for_user(user)),
+                CallWrite::EncodedTxn(user) => {
+                    group.commands.push_txn(write.envelope.txn_for_user(user))
+                }
             }
 
             let head = &write.envelope.head;

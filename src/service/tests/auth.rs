@@ -159,7 +159,8 @@ impl SoloCluster {
         }
     }
 
-    /// Runs the call in slot [`STREAM`] for a while. Returns the text of its error or cancelled watch.
+    /// Runs the call in slot [`STREAM`] for a while. Returns the text of its error or cancelled
+    /// watch.
     fn rejection(&mut self) -> Option<String> {
         for _ in 0..10 {
             for (_, output) in self.run(1).into_iter().filter(|it| it.0 == id(STREAM)) {
@@ -231,9 +232,10 @@ fn every_method_that_is_not_public_rejects_missing_wrong_and_expired_credentials
 fn every_method_that_is_not_public_rejects_a_token_from_before_its_password() {
     let restart =
         || [Request::AuthDisable(Default::default()), Request::AuthEnable(Default::default())];
-    for (kind, errors) in
-        [(TokenKind::Simple, &[InvalidAuthToken][..]), (TokenKind::Jwt, &[OldAuthRevision, PermissionDenied])]
-    {
+    for (kind, errors) in [
+        (TokenKind::Simple, &[InvalidAuthToken][..]),
+        (TokenKind::Jwt, &[OldAuthRevision, PermissionDenied]),
+    ] {
         for changes in [
             vec![new_password("secret")],
             vec![add_role("before"), new_password("new"), add_role("after")],
@@ -379,7 +381,8 @@ fn only_the_present_password_logs_in() {
         options,
         ..Default::default()
     }));
-    // This hash comes from the Go bcrypt library that etcd uses, so a migrated user can still log in.
+    // This hash comes from the Go bcrypt library that etcd uses, so a migrated user can still log
+    // in.
     let name = "moved".into();
     let hashed_password =
         "JDJhJDA0JDNlWDZ3ZVBNeENNTk8vTmlZRS9qaU8uZjZ6b2l6LkdCSXNEV3FXcDBUcnZCNW42Z2JRZm15".into();
@@ -395,7 +398,10 @@ fn only_the_present_password_logs_in() {
         assert_eq!(solo.login(name, password).map(drop), rejected(AuthFailed), "{name}:{password}");
     }
     assert!(solo.login("alice", "new").is_ok() && solo.login("moved", "pässword").is_ok());
-    assert_eq!(solo.call_as(ROOT, new_password(&"x".repeat(73))), rejected(AuthError::LongPassword));
+    assert_eq!(
+        solo.call_as(ROOT, new_password(&"x".repeat(73))),
+        rejected(AuthError::LongPassword)
+    );
     assert!(!format!("{:?} {:?}", login("a", "secret"), new_password("secret")).contains("secret"));
 }
 
@@ -447,7 +453,8 @@ fn passwords_are_hashed_one_at_a_time_while_other_calls_go_on() {
     solo.service.run_next(solo.now_ms);
     let mut actions: Vec<_> = std::iter::from_fn(|| solo.service.poll()).collect();
     actions.retain(|action| !matches!(action, ServiceAction::Served(_)));
-    let [ServiceAction::Run(..), ServiceAction::Output(_, CallOutput::End(Ok(_)))] = actions[..] else {
+    let [ServiceAction::Run(..), ServiceAction::Output(_, CallOutput::End(Ok(_)))] = actions[..]
+    else {
         panic!("{actions:?}")
     };
 }
@@ -493,7 +500,10 @@ fn every_part_of_a_transaction_needs_its_permission() {
         );
         assert_eq!(solo.call_as(alice.clone(), txn(forbidden)), rejected(PermissionDenied));
     }
-    assert_eq!(solo.range_as(CallerCredential::CertificateName(UserNameHash::of("alice").into())), Ok(()));
+    assert_eq!(
+        solo.range_as(CallerCredential::CertificateName(UserNameHash::of("alice").into())),
+        Ok(())
+    );
     assert_eq!(
         solo.range_as(CallerCredential::CertificateName(UserNameHash::of("mallory").into())),
         rejected(PermissionDenied)
@@ -518,7 +528,10 @@ fn the_go_client_must_resume_a_revoked_watch_and_then_gets_the_reason() {
         [(revoke("k", "l"), PermissionDenied), (delete_alice(), InvalidAuthToken)]
     {
         let (mut solo, alice) = with_auth();
-        let source = ClientIdentity { agent: UserAgent::new("app grpc-go/1.71.0"), ..ClientIdentity::default() };
+        let source = ClientIdentity {
+            agent: UserAgent::new("app grpc-go/1.71.0"),
+            ..ClientIdentity::default()
+        };
         let go = CallHead { identity: Some(source.into()), ..head(alice) };
         let open = |solo: &mut SoloCluster| {
             solo.input(STREAM, CallInput::open(go.clone(), Request::Watch(Default::default())));
@@ -538,7 +551,8 @@ fn the_go_client_must_resume_a_revoked_watch_and_then_gets_the_reason() {
 fn a_revoked_watch_ends_no_stream_whose_other_watches_could_not_resume() {
     let (mut solo, alice) = with_auth();
     solo.root(grant(Type::Readwrite, "m", "n"));
-    let source = ClientIdentity { agent: UserAgent::new("grpc-go/1.71.0"), ..ClientIdentity::default() };
+    let source =
+        ClientIdentity { agent: UserAgent::new("grpc-go/1.71.0"), ..ClientIdentity::default() };
     let go = CallHead { identity: Some(source.into()), ..head(alice) };
     let create = pb::WatchCreateRequest { key: "m".into(), ..Default::default() };
     let other = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -611,7 +625,10 @@ fn a_forbidden_lease_ends_a_stream_of_renewals_after_those_before_it() {
         let (mut solo, alice) = with_auth();
         (1..=3)
             .for_each(|id| solo.root(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 60 })));
-        solo.input(STREAM, CallInput::open(head(alice), Request::LeaseKeepAlive(Default::default())));
+        solo.input(
+            STREAM,
+            CallInput::open(head(alice), Request::LeaseKeepAlive(Default::default())),
+        );
         solo.run(300);
         let forbid = pb::PutRequest { key: "other".into(), lease: 2, ..Default::default() };
         solo.input(0, CallInput::open(head(ROOT), Request::Put(forbid)));
@@ -622,7 +639,8 @@ fn a_forbidden_lease_ends_a_stream_of_renewals_after_those_before_it() {
         }
         let renewal = |id| Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
         solo.input(STREAM, CallInput::Messages([1, 2, 3].map(renewal).into()));
-        let Some((_, CallOutput::More(Response::LeaseKeepAlive(answers)))) = solo.run(0).pop() else {
+        let Some((_, CallOutput::More(Response::LeaseKeepAlive(answers)))) = solo.run(0).pop()
+        else {
             panic!("the first renewal is answered")
         };
         assert!(answers.0.iter().map(|it| (it.id, it.ttl)).eq([(1, 60)]));
@@ -641,7 +659,8 @@ fn only_listed_methods_are_answered_while_it_is_unknown_whether_access_control_i
         solo.run(1);
     }
     solo.is_disk_hung = true;
-    let methods = Method::VARIANTS.iter().filter(|it| it.row().permission != RequiredPermission::Public);
+    let methods =
+        Method::VARIANTS.iter().filter(|it| it.row().permission != RequiredPermission::Public);
     let empty = methods.map(|it| it.decode(Bytes::new(), ClientLimits::default().txn).unwrap());
     let stale = RangeRequest { serializable: true, ..all_keys() };
     let valid = [

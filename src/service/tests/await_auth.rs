@@ -1,4 +1,5 @@
-//! Tests `await-auth`, which blocks key access to a new store until access control is on. `tests/process/auth.rs` tests it on real servers, also over HTTP.
+//! Tests `await-auth`, which blocks key access to a new store until access control is on.
+//! `tests/process/auth.rs` tests it on real servers, also over HTTP.
 
 use super::auth::{ROOT, enable_auth};
 use super::shards::filled;
@@ -13,7 +14,8 @@ fn awaiting() -> ClientLimits {
 fn a_new_store_rejects_all_key_access_but_is_ready() {
     let mut solo = ready(awaiting());
     let has_keys = |method: &&Method| {
-        method.row().permission == RequiredPermission::Keys || [Method::Watch, Method::Snapshot].contains(method)
+        method.row().permission == RequiredPermission::Keys
+            || [Method::Watch, Method::Snapshot].contains(method)
     };
     let empty = |method: &Method| method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap();
     let mut requests = Vec::from_iter(Method::VARIANTS.iter().filter(has_keys).map(empty));

@@ -24,7 +24,8 @@ impl SoloCluster {
         self.call(Request::Browse(request.clone()))
     }
 
-    /// Requests all pages by following `next`. Returns the totals of each entry, and the number of calls.
+    /// Requests all pages by following `next`. Returns the totals of each entry, and the number of
+    /// calls.
     fn browse_all(&mut self, mut request: BrowseRequest) -> (Sums, usize) {
         let mut sums = Sums::new();
         let mut calls = 0;

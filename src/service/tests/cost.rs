@@ -1,4 +1,5 @@
-//! Tests that no request does much work without yielding, or uses more memory than was reserved at its admission.
+//! Tests that no request does much work without yielding, or uses more memory than was reserved at
+//! its admission.
 
 use std::assert_matches;
 
@@ -12,9 +13,11 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::store::{StoreError, test_counters};
 
 const KEYS_PER_SLICE: usize = 64;
-/// The maximum number of real steps for one unit of the store's work meter. Counting keys at a past revision checks 32 events per unit.
+/// The maximum number of real steps for one unit of the store's work meter. Counting keys at a past
+/// revision checks 32 events per unit.
 const STEPS_PER_UNIT: u64 = 40;
-/// The maximum units of work between two yields. It covers the budget of apply, the trimming after it, and sorting a block of events.
+/// The maximum units of work between two yields. It covers the budget of apply, the trimming after
+/// it, and sorting a block of events.
 const MAX_UNITS: u64 = 8 << 10;
 /// The maximum bytes of memory for each byte that was admitted.
 const MEMORY_FACTOR: i64 = 8;
@@ -38,13 +41,18 @@ struct MeteredServer {
 
 impl MeteredServer {
     fn new() -> MeteredServer {
-        let limits = ClientLimits { keys_per_slice: KEYS_PER_SLICE, chunk_bytes: 16 << 10, ..ClientLimits::default() };
+        let limits = ClientLimits {
+            keys_per_slice: KEYS_PER_SLICE,
+            chunk_bytes: 16 << 10,
+            ..ClientLimits::default()
+        };
         let solo = SoloCluster::with_history(limits, 1 << 30, 1 << 28).ready();
         let last = (test_counters::total(), solo.service.replica.store().work());
         MeteredServer { solo, last, admitted_bytes: 0 }
     }
 
-    /// Returns a server with many deleted keys (`d`), a long history (`h`) and large equal values (`l`).
+    /// Returns a server with many deleted keys (`d`), a long history (`h`) and large equal values
+    /// (`l`).
     fn worst_case() -> MeteredServer {
         let mut server = MeteredServer::new();
         for first in (0..DELETED_KEYS).step_by(100) {
@@ -142,7 +150,10 @@ fn check_pause(service: &ClientService, last: &mut (u64, u64), admitted_bytes: &
     let steps = now.0 - last.0;
     let units = now.1 - last.1;
     assert!(units <= MAX_UNITS, "{units} units of work without a pause");
-    assert!(steps <= STEPS_PER_UNIT * (units + KEYS_PER_SLICE as u64), "{steps} steps as {units} units");
+    assert!(
+        steps <= STEPS_PER_UNIT * (units + KEYS_PER_SLICE as u64),
+        "{steps} steps as {units} units"
+    );
     *last = now;
     *admitted_bytes = service.replica.pending_bytes().max(*admitted_bytes);
 }
@@ -313,7 +324,11 @@ fn a_read_of_the_present_passes_deleted_keys_without_loading_them() {
     let range = RangeRequest { key: "d".into(), range_end: "e".into(), ..Default::default() };
     let before = test_counters::total();
     server.write([put_of('x', 0, Bytes::new()), Operation::RequestRange(range)]);
-    assert!(test_counters::total() - before < DELETED_KEYS as u64 / 10, "{}", test_counters::total() - before);
+    assert!(
+        test_counters::total() - before < DELETED_KEYS as u64 / 10,
+        "{}",
+        test_counters::total() - before
+    );
 }
 
 #[test]
@@ -340,7 +355,8 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
         assert!(solo.call_all(HEAD, puts).iter().all(Result::is_ok));
     };
     write(&mut solo, Bytes::new());
-    // These writes precede the later puts in the log, but are not yet applied when those puts are admitted.
+    // These writes precede the later puts in the log, but are not yet applied when those puts are
+    // admitted.
     for number in 0..8 {
         let value = vec![7; 512 << 10].into();
         solo.input(100 + number, CallInput::open(HEAD, txn(put_of('l', number, value))));
@@ -466,7 +482,10 @@ fn a_stream_with_many_watches_wakes_notifies_checks_and_ends_them_in_time_slices
     server.read_events(ClientLimits::default().progress_interval_ms);
     server.call(Request::RoleAdd(pb::AuthRoleAddRequest { name: "role".into() })).unwrap();
     let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
-    server.input(STREAM, CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    server.input(
+        STREAM,
+        CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]),
+    );
     server.read_events(0);
     server.input(0, CallInput::open(HEAD, txn(put_of('k', 0, Bytes::new()))));
     assert_eq!(server.read_events(1), WATCHERS);
@@ -499,7 +518,11 @@ fn a_request_is_decoded_within_the_memory_that_it_was_admitted_with() {
         (Method::Txn, nested(nested(empty(30))).encode_to_vec(), too_many.clone()),
         (Method::Txn, group, too_many),
         (Method::MemberAdd, urls(1000), Ok(())),
-        (Method::MemberAdd, urls(100_000), Err(crate::types::MemberChangeError::InvalidUrls.into())),
+        (
+            Method::MemberAdd,
+            urls(100_000),
+            Err(crate::types::MemberChangeError::InvalidUrls.into()),
+        ),
         (Method::Watch, watch(1000), Ok(())),
         (Method::Watch, watch(1_000_000), Err(Error::RequestTooLarge)),
     ] {

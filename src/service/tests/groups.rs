@@ -1,4 +1,5 @@
-//! Tests how workers group writes, on a server with four executors. The simulator tests the same under faults.
+//! Tests how workers group writes, on a server with four executors. The simulator tests the same
+//! under faults.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,12 @@ type Answers = BTreeMap<usize, Result<BytesMut, Error>>;
 
 impl Server {
     /// Opens a put of each of these keys, in the slot with the key's number.
-    pub(super) fn put(&mut self, head: &CallHead, keys: std::ops::Range<usize>, value_bytes: usize) {
+    pub(super) fn put(
+        &mut self,
+        head: &CallHead,
+        keys: std::ops::Range<usize>,
+        value_bytes: usize,
+    ) {
         for key in keys {
             self.input(key, CallInput::open(head.clone(), Request::Put(put(key, value_bytes))));
         }
@@ -117,11 +123,15 @@ fn only_small_writes_of_single_keys_with_one_address_and_lane_form_a_group() {
     server.put(&from(1), 0..1, 1);
     server.put(&from(2), 1..2, 1);
     server.put(&from(1), 2..3, VALUE_BYTES);
-    server.input(3, CallInput::open(from(1), Request::Delete(api::DeleteRequest { key: "x".into() })));
+    server.input(
+        3,
+        CallInput::open(from(1), Request::Delete(api::DeleteRequest { key: "x".into() })),
+    );
     server.put(&from(1), 4..6, 2 * VALUE_BYTES);
     let all = pb::DeleteRangeRequest { key: "x".into(), range_end: "y".into(), prev_kv: false };
     for slot in 6..8 {
-        server.input(slot, CallInput::open(from(1), txn(Operation::RequestDeleteRange(all.clone()))));
+        server
+            .input(slot, CallInput::open(from(1), txn(Operation::RequestDeleteRange(all.clone()))));
     }
 
     assert_eq!(server.answers_within(2).into_values().flatten().count(), 8);
@@ -148,7 +158,8 @@ fn the_writes_of_an_address_keep_their_order_across_lanes_and_groups() {
         server.input(slot, CallInput::open(HEAD, request));
     }
 
-    // Put and delete responses both begin with their header, so they can be decoded as a message that has only a header.
+    // Put and delete responses both begin with their header, so they can be decoded as a message
+    // that has only a header.
     let revision = |bytes| pb::CompactionResponse::decode(bytes).unwrap().header.unwrap().revision;
     let revisions = Vec::from_iter(server.answers_within(2).into_values().flatten().map(revision));
     assert!(revisions.is_sorted_by(|one, next| one + 1 == *next), "{revisions:?}");
@@ -218,7 +229,8 @@ fn a_group_enters_the_replica_in_parts_and_other_clients_are_served_between_them
 
 #[test]
 fn writes_wait_one_by_one_once_the_waiting_groups_are_large() {
-    let mut server = filled(ClientLimits { waiting_group_bytes: 0, ..ClientLimits::default() }, 0, 0);
+    let mut server =
+        filled(ClientLimits { waiting_group_bytes: 0, ..ClientLimits::default() }, 0, 0);
     let share = server.puts_in_share();
     server.put(&HEAD, 0..2 * share, VALUE_BYTES);
 
@@ -241,7 +253,8 @@ fn a_cancelled_write_is_dropped_only_if_it_still_waits_and_the_others_keep_their
     assert_eq!(server.solo.service.pending_writes(), 3 * share - 1);
     assert_eq!(server.answers_within(100).len(), 3 * share);
 
-    // The last write before a flush may be sent alone instead of in a group, but it is still sent last.
+    // The last write before a flush may be sent alone instead of in a group, but it is still sent
+    // last.
     let revisions = Vec::from_iter((0..3 * share).filter_map(|key| server.revision_of(key)));
     assert_eq!((server.revision_of(waiting), revisions.len()), (None, 3 * share - 1));
     assert!(revisions.is_sorted_by(|one, next| one + 1 == *next), "each is applied once");
@@ -286,7 +299,8 @@ fn a_grouped_transaction_reserves_its_response() {
     let mut server = filled(limits, 20, 10_000);
     (0..20).for_each(|key| server.input(key, CallInput::open(HEAD, update(key, 1))));
 
-    // The client reads no responses, so it is admitted only until it holds half of the response budget.
+    // The client reads no responses, so it is admitted only until it holds half of the response
+    // budget.
     let first = server.answers_within(5);
     assert!((4..=6).contains(&first.len()), "{}", first.len());
     assert!(first.values().flatten().all(|response| response.len() > 10_000));

@@ -10,7 +10,8 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::store::{AuthError, CommandEffect, MAX_TXN_VISITS, ReaderKind, Store, StoreError};
 use crate::types::{Command, StoreFormat};
 
-/// Key counts and value sizes that exceed what apply may return: `MANY` by the number of keys, and `HEAVY` by their size.
+/// Key counts and value sizes that exceed what apply may return: `MANY` by the number of keys, and
+/// `HEAVY` by their size.
 const MANY: (usize, usize) = (MAX_TXN_VISITS + 100, 1);
 const HEAVY: (usize, usize) = (340, 100_000);
 
@@ -26,7 +27,8 @@ fn loaded(size: (usize, usize)) -> SoloCluster {
     solo
 }
 
-/// Asserts that each response equals the one that apply gives in the old store format, which has no limit.
+/// Asserts that each response equals the one that apply gives in the old store format, which has no
+/// limit.
 fn assert_unlimited(size: (usize, usize), requests: impl IntoIterator<Item = pb::TxnRequest>) {
     let mut solo = loaded(size);
     let mut unlimited = Store::new(1, false, 128);
@@ -93,7 +95,8 @@ impl SoloCluster {
         }
     }
 
-    /// Opens a large delete, and commits `ahead` after apply has rejected that delete and before it is proposed again.
+    /// Opens a large delete, and commits `ahead` after apply has rejected that delete and before it
+    /// is proposed again.
     fn delete_behind(&mut self, credential: CallerCredential, ahead: Request) {
         let head = CallHead { credential, ..HEAD };
         self.input(STREAM, CallInput::open(head, Request::DeleteRange(delete_all())));
@@ -166,7 +169,8 @@ fn the_other_reads_of_a_transaction_with_writes_stay_limited() {
 
 #[test]
 fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions() {
-    let mut solo = ready(ClientLimits { keys_per_slice: 16, chunk_bytes: 4000, ..ClientLimits::default() });
+    let mut solo =
+        ready(ClientLimits { keys_per_slice: 16, chunk_bytes: 4000, ..ClientLimits::default() });
     solo.fill(2000, 1);
     let [one, many] = [1, 40].map(|count| {
         solo.input(STREAM, CallInput::open(HEAD, Request::Txn(reads(vec![all_keys(); count]))));
@@ -190,7 +194,8 @@ fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions()
 
 #[test]
 fn a_transaction_whose_versions_are_freed_starts_over_until_its_first_part() {
-    let mut solo = ready(ClientLimits { keys_per_slice: 16, chunk_bytes: 4000, ..ClientLimits::default() });
+    let mut solo =
+        ready(ClientLimits { keys_per_slice: 16, chunk_bytes: 4000, ..ClientLimits::default() });
     solo.fill(600, 1);
     let free = |solo: &mut SoloCluster| {
         overwrite_and_compact(solo.service.replica.tamper_with_store());

@@ -64,7 +64,10 @@ fn a_lock_passes_over_waiters_that_were_cancelled_or_lost_their_lease() {
     let mut solo = ready(ClientLimits::default());
     (1..=4).for_each(|id| solo.grant(id, 60));
     for (lease, slot) in (1..).zip([1, 2, 3, STREAM]) {
-        solo.input(slot, CallInput::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
+        solo.input(
+            slot,
+            CallInput::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })),
+        );
     }
     assert_matches!(solo.run(1)[..], [(call, CallOutput::Last(_))] if call == id(1));
     solo.input(1, CallInput::Close);
@@ -107,7 +110,10 @@ fn a_retried_lock_survives_the_cancellation_of_its_first_call() {
     let mut solo = ready(ClientLimits::default());
     (1..=2).for_each(|id| solo.grant(id, 60));
     for (lease, slot) in [(1, 1), (2, 2), (2, STREAM)] {
-        solo.input(slot, CallInput::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
+        solo.input(
+            slot,
+            CallInput::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })),
+        );
     }
     solo.run(1);
     solo.input(2, CallInput::Close);
@@ -115,7 +121,8 @@ fn a_retried_lock_survives_the_cancellation_of_its_first_call() {
     assert_eq!(solo.read::<LockResponse>(1)[0].key, "a/2");
 }
 
-/// Opens a call in slot [`STREAM`], and runs `between` after each of its time slices. Returns the response and the number of time slices.
+/// Opens a call in slot [`STREAM`], and runs `between` after each of its time slices. Returns the
+/// response and the number of time slices.
 fn in_time_slices(
     solo: &mut SoloCluster,
     request: Request,
@@ -143,7 +150,8 @@ fn the_keys_of_a_lease_are_listed_in_time_slices_and_at_one_revision() {
     let request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 1, keys: true });
     let (response, slices) = in_time_slices(&mut solo, request, |solo, slice| {
         let store = solo.service.replica.tamper_with_store();
-        let Request::Txn(attach) = txn(Operation::RequestPut(leased(39 + slice % 2 * slice))) else {
+        let Request::Txn(attach) = txn(Operation::RequestPut(leased(39 + slice % 2 * slice)))
+        else {
             panic!()
         };
         store.apply(&Command::Delete { key: put(slice * 7 % 40, 0).key });
@@ -200,7 +208,9 @@ fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes
 
 #[test]
 fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
-    let solo = SoloCluster::new(ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() }, 4 << 20).ready();
+    let solo =
+        SoloCluster::new(ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() }, 4 << 20)
+            .ready();
     let (mut solo, alice) = super::auth::enable_auth(solo);
     let root = solo.login("root", "secret").unwrap();
     let grant = || Request::LeaseGrant(pb::LeaseGrantRequest { id: 0, ttl: 3_600 });
@@ -252,7 +262,8 @@ fn without_access_control_leases_are_rejected_only_before_they_would_stop_puts()
             store.replay(Command::Lease(LeaseCommand::Grant { id, ttl_s: 3_600 }));
         }
 
-        let resident = crate::replica::ReplicaInput::ResidentMemory(LIMIT_BYTES * process_percent / 100);
+        let resident =
+            crate::replica::ReplicaInput::ResidentMemory(LIMIT_BYTES * process_percent / 100);
         solo.service.replica_input(resident, solo.now_ms);
 
         let case = format!("{key_percent}% keys, {lease_percent}% leases");

@@ -6,7 +6,7 @@ use super::*;
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
 use crate::replica::{self, RequestFailure};
-use crate::types::{LockClaim, Command};
+use crate::types::{Command, LockClaim};
 
 fn lock(lease: i64) -> Request {
     Request::Lock(LockRequest { name: "a".into(), lease })
@@ -33,7 +33,8 @@ impl SoloCluster {
         self.service.replica.store().get(key.as_bytes()).is_some()
     }
 
-    /// Takes one step: executes an action of the replica, runs one time slice, or advances the replica.
+    /// Takes one step: executes an action of the replica, runs one time slice, or advances the
+    /// replica.
     fn step(&mut self) {
         let service = &mut self.service;
         let now_ms = self.now_ms;
@@ -69,7 +70,8 @@ fn a_call_that_is_cancelled_at_any_step_leaves_the_queue() {
                 solo.step();
             }
             solo.input(1, CallInput::Cancel);
-            was_granted = solo.run(1).iter().any(|(_, output)| matches!(output, CallOutput::Last(_)));
+            was_granted =
+                solo.run(1).iter().any(|(_, output)| matches!(output, CallOutput::Last(_)));
             assert!(!solo.has("a/2") && solo.service.holds_no_resources(), "after {steps} steps");
         }
         assert!(was_granted, "the last cancellation comes after the grant");
@@ -117,7 +119,8 @@ fn a_claim_with_an_unknown_outcome_has_no_effect_after_its_withdrawal() {
     solo.input(1, CallInput::open(HEAD, lock(2)));
     solo.service.run_next(solo.now_ms);
     solo.fail_writes(RequestFailure::OutcomeUnknown);
-    // This call's claim is logged after the withdrawal, which begins a new epoch. So the call has to claim again.
+    // This call's claim is logged after the withdrawal, which begins a new epoch. So the call has
+    // to claim again.
     solo.input(2, CallInput::open(HEAD, Request::Lock(LockRequest { name: "b".into(), lease: 2 })));
     assert_matches!(solo.run(1)[..], [(_, CallOutput::End(Err(_))), (_, CallOutput::Last(_))]);
     let late = LockClaim { key: "a/2".into(), lease: 2, ..LockClaim::default() };

@@ -110,7 +110,8 @@ impl SoloCluster {
                     CallOutput::Receive => None,
                 };
                 let (mut chunks, mut rest) = Default::default();
-                let prefix: WritePrefixFn = |out, len| prost::encode_length_delimiter(len, out).unwrap();
+                let prefix: WritePrefixFn =
+                    |out, len| prost::encode_length_delimiter(len, out).unwrap();
                 response.inspect(|it| it.put_sharing(&mut rest, prefix, &mut chunks));
                 bytes.extend(chunks.into_iter().chain([rest.freeze()]));
             }
@@ -181,7 +182,8 @@ fn requests_are_accepted_up_to_their_limits() {
     assert_eq!(set(0, 0), Err(Error::InvalidKey(0)));
     assert_eq!(set(MAX_KEY_BYTES + 1, 0), Err(Error::InvalidKey(MAX_KEY_BYTES + 1)));
     assert_eq!(set(1, MAX_VALUE_BYTES + 1), Err(Error::ValueTooLarge(MAX_VALUE_BYTES + 1)));
-    // The delete itself is within the limit, but the transaction that wraps it is too large to be logged.
+    // The delete itself is within the limit, but the transaction that wraps it is too large to be
+    // logged.
     let range_end = vec![b'x'; TxnLimits::DEFAULT.bytes - 8].into();
     let delete = pb::DeleteRangeRequest { key: "a".into(), range_end, prev_kv: false };
     assert_eq!(solo.call::<()>(Request::DeleteRange(delete)), Err(Error::RequestTooLarge));
@@ -192,8 +194,12 @@ fn requests_are_accepted_up_to_their_limits() {
 
 #[test]
 fn concurrent_large_reads_wait_for_their_budget_and_are_complete() {
-    let limits =
-        ClientLimits { response_bytes: 100_000, chunk_bytes: 9000, keys_per_slice: 64, ..ClientLimits::default() };
+    let limits = ClientLimits {
+        response_bytes: 100_000,
+        chunk_bytes: 9000,
+        keys_per_slice: 64,
+        ..ClientLimits::default()
+    };
     let mut solo = ready(limits);
     solo.fill(600, 100);
     let sort_order = pb::range_request::SortOrder::Descend.into();
@@ -219,7 +225,8 @@ fn concurrent_large_reads_wait_for_their_budget_and_are_complete() {
 
 #[test]
 fn a_stalled_reader_keeps_its_budget_only_until_others_need_it() {
-    let limits = ClientLimits { response_bytes: 30_000, chunk_bytes: 9000, ..ClientLimits::default() };
+    let limits =
+        ClientLimits { response_bytes: 30_000, chunk_bytes: 9000, ..ClientLimits::default() };
     let mut solo = ready(limits);
     solo.fill(600, 100);
     solo.input(0, CallInput::open(HEAD, Request::List(())));
@@ -255,7 +262,10 @@ fn writes_in_flight_that_take_the_memory_are_overload_and_no_full_store() {
     for slot in 0..30 {
         solo.input(
             slot,
-            CallInput::open(CallHead { timeout_ms: Some(1_000), ..HEAD }, Request::Put(put(0, 100_000))),
+            CallInput::open(
+                CallHead { timeout_ms: Some(1_000), ..HEAD },
+                Request::Put(put(0, 100_000)),
+            ),
         );
         assert!(solo.run(1).is_empty());
     }
@@ -268,7 +278,11 @@ fn writes_in_flight_that_take_the_memory_are_overload_and_no_full_store() {
 
     solo.run(1_000);
     let reasons = Vec::from_iter(solo.logged.iter().map(|(_, it)| it.times.backpressure));
-    assert_eq!(reasons, [Some(crate::replica::BackpressureReason::Memory)], "the log of slow calls");
+    assert_eq!(
+        reasons,
+        [Some(crate::replica::BackpressureReason::Memory)],
+        "the log of slow calls"
+    );
 }
 
 #[test]
@@ -286,12 +300,16 @@ fn a_cancelled_write_that_waits_for_the_window_is_not_applied_and_small_ones_pas
 
 #[test]
 fn a_delete_passes_values_that_wait_for_memory_and_may_use_their_budgets() {
-    let mut solo =
-        SoloCluster::new(ClientLimits { response_bytes: 600_000, ..ClientLimits::default() }, 16 << 20).ready();
+    let mut solo = SoloCluster::new(
+        ClientLimits { response_bytes: 600_000, ..ClientLimits::default() },
+        16 << 20,
+    )
+    .ready();
     solo.fill(110, 100_000);
     solo.service.replica_input(crate::replica::ReplicaInput::ResidentMemory(17 << 20), solo.now_ms);
 
-    // With `prev_kv`, each put reserves response memory, and one client's budget allows only a few of them.
+    // With `prev_kv`, each put reserves response memory, and one client's budget allows only a few
+    // of them.
     let update = |key| Request::Put(pb::PutRequest { prev_kv: true, ..put(key, 1) });
     (0..8).for_each(|slot| solo.input(slot, CallInput::open(HEAD, update(slot))));
     assert!(solo.run(1).is_empty());
@@ -354,7 +372,10 @@ fn only_a_serializable_transaction_is_answered_without_a_read_index() {
         let range = RangeRequest { serializable, ..all_keys() };
         solo.input(0, CallInput::open(HEAD, txn(Operation::RequestRange(range))));
         let action = solo.service.poll();
-        assert_eq!(matches!(action, Some(ServiceAction::Output(_, CallOutput::End(Ok(_))))), serializable);
+        assert_eq!(
+            matches!(action, Some(ServiceAction::Output(_, CallOutput::End(Ok(_))))),
+            serializable
+        );
     }
 }
 
@@ -372,8 +393,8 @@ fn errors_of_membership_have_the_codes_and_texts_of_etcd() {
         Request::MemberRemove(pb::MemberRemoveRequest { id: 9 }),
         Request::MoveLeader(pb::MoveLeaderRequest { target_id: 9 }),
     ];
-    let results =
-        ready(ClientLimits::default()).call_all(CallHead { access: AccessLevel::Admin, ..HEAD }, requests);
+    let results = ready(ClientLimits::default())
+        .call_all(CallHead { access: AccessLevel::Admin, ..HEAD }, requests);
     let statuses = results.into_iter().map(|result| result.unwrap_err().status(ApiFamily::Etcd));
     let expected = [
         (GrpcCode::NotFound, "etcdserver: member not found".to_owned()),
@@ -384,7 +405,8 @@ fn errors_of_membership_have_the_codes_and_texts_of_etcd() {
 
 #[test]
 fn the_parts_of_a_streamed_range_add_up_to_its_response() {
-    let mut solo = ready(ClientLimits { chunk_bytes: 9000, keys_per_slice: 64, ..ClientLimits::default() });
+    let mut solo =
+        ready(ClientLimits { chunk_bytes: 9000, keys_per_slice: 64, ..ClientLimits::default() });
     solo.fill(600, 100);
     for range in [
         all_keys(),

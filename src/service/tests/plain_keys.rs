@@ -1,11 +1,12 @@
-//! Tests the long polls, TTLs and logins of `/kv/`. `rpc/client_port/tests/gateway` tests their HTTP side.
+//! Tests the long polls, TTLs and logins of `/kv/`. `rpc/client_port/tests/gateway` tests their
+//! HTTP side.
 
 use std::assert_matches;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::auth::{ROOT, grant, with_auth_and_limits, new_password, revoke};
+use super::auth::{ROOT, grant, new_password, revoke, with_auth_and_limits};
 use super::*;
 use crate::proto::authpb::permission::Type;
 use crate::store::AuthError::{AuthFailed, InvalidAuthToken, PermissionDenied};
@@ -30,7 +31,10 @@ fn compact(revision: u64) -> Request {
 
 impl SoloCluster {
     fn begin_as(&mut self, slot: usize, credential: &CallerCredential, request: Request) {
-        self.input(slot, CallInput::open(CallHead { credential: credential.clone(), ..HEAD }, request));
+        self.input(
+            slot,
+            CallInput::open(CallHead { credential: credential.clone(), ..HEAD }, request),
+        );
     }
 
     fn begin_wait(
@@ -42,7 +46,8 @@ impl SoloCluster {
         self.waited(0)
     }
 
-    /// Returns the number of keys in the response to the long poll, or `None` if it is still waiting. All other calls must succeed.
+    /// Returns the number of keys in the response to the long poll, or `None` if it is still
+    /// waiting. All other calls must succeed.
     fn waited(&mut self, elapsed_ms: u64) -> Option<Result<usize, Error>> {
         let mut answer = None;
         for _ in 0..elapsed_ms / 10 + 3 {
@@ -230,7 +235,8 @@ fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
         solo.service.replica.get(b"k").unwrap().fields().lease
     };
 
-    // Both puts find the revision that their precondition names, so one of them fails only at apply.
+    // Both puts find the revision that their precondition names, so one of them fails only at
+    // apply.
     for slot in [0, 1] {
         solo.begin_as(slot, &ROOT, conditional(KeyVerb::Put, "k?ttl=60", Some(b"\"2\"")));
     }
@@ -256,7 +262,8 @@ fn no_step_of_a_renewal_or_of_a_put_with_a_time_to_live_waits_for_a_time_slice()
     for request in [put(), put(), plain(KeyVerb::Post, "k?renew"), renewal()] {
         solo.input(0, CallInput::open(HEAD, request));
         let is_answered = (0..10).any(|_| {
-            let mut observe = |it: &ClientService| assert!(!it.has_work(), "a call waits for a turn");
+            let mut observe =
+                |it: &ClientService| assert!(!it.has_work(), "a call waits for a turn");
             solo.run_observed(1, &mut observe).into_iter().any(|(_, output)| match output {
                 CallOutput::Receive => {
                     solo.input(0, CallInput::Messages(vec![renewal()]));
@@ -318,8 +325,8 @@ fn large_requests_do_not_queue_among_wrong_passwords() {
         }
 
         let outputs = (0..50).flat_map(|_| solo.run(1));
-        let refused =
-            outputs.filter(|(_, output)| matches!(output, CallOutput::End(Err(Error::Overloaded(_)))));
+        let refused = outputs
+            .filter(|(_, output)| matches!(output, CallOutput::End(Err(Error::Overloaded(_)))));
         assert_eq!(refused.count(), expected, "{login}");
     }
 }

@@ -1,4 +1,5 @@
-//! Tests prefix quotas, and the quota of the whole store. The simulator tests them on several members.
+//! Tests prefix quotas, and the quota of the whole store. The simulator tests them on several
+//! members.
 
 use super::auth::enable_auth;
 use super::plain_keys::plain;
@@ -50,7 +51,9 @@ impl SoloCluster {
             Ok(()) => None,
             Err(Error::PrefixQuotaExceeded(rejection)) => match *rejection {
                 PrefixQuotaError::WithUsage(quota) => Some(quota.prefix.escape_ascii().to_string()),
-                PrefixQuotaError::PrefixOnly(_) => panic!("without access control, nothing is hidden"),
+                PrefixQuotaError::PrefixOnly(_) => {
+                    panic!("without access control, nothing is hidden")
+                }
             },
             Err(error) => panic!("{error}"),
         }
@@ -228,7 +231,9 @@ fn the_error_has_the_usage_only_if_the_caller_may_read_the_whole_prefix() {
         }
     }
 
-    for status in [ApiFamily::Native, ApiFamily::Etcd].map(|api| hidden.as_ref().unwrap_err().status(api)) {
+    for status in
+        [ApiFamily::Native, ApiFamily::Etcd].map(|api| hidden.as_ref().unwrap_err().status(api))
+    {
         let (_, detail) = status.metadata.unwrap();
         assert_eq!(status.message, format!("prefix quota exceeded: {detail}"));
         assert!(detail.contains(r#""k/""#) && !detail.contains(char::is_numeric), "{detail}");
@@ -271,9 +276,13 @@ fn only_root_changes_quotas_and_a_caller_sees_those_whose_keys_it_may_read() {
 
 #[test]
 fn above_the_quota_of_the_store_only_puts_that_add_nothing_pass() {
-    let mut solo = SoloCluster::with_config(ClientLimits::default(), ExecutorLayout { executors: 1 }, |config| {
-        config.settings.quota_bytes = 1_000;
-    })
+    let mut solo = SoloCluster::with_config(
+        ClientLimits::default(),
+        ExecutorLayout { executors: 1 },
+        |config| {
+            config.settings.quota_bytes = 1_000;
+        },
+    )
     .ready();
     solo.call::<()>(plain(KeyVerb::Put, "alive?ttl=60")).unwrap();
     solo.call::<()>(Request::Put(sized("flag", 200))).unwrap();

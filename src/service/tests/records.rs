@@ -1,6 +1,7 @@
-//! Tests the records of ended calls. `tests/process/call_logs.rs` tests that they reach the log files and `mokv top`.
+//! Tests the records of ended calls. `tests/process/call_logs.rs` tests that they reach the log
+//! files and `mokv top`.
 
-use super::auth::{ROOT, with_auth_and_limits, login};
+use super::auth::{ROOT, login, with_auth_and_limits};
 use super::*;
 use crate::proto::mokv::v1;
 use crate::types::Revision;
@@ -23,7 +24,8 @@ fn delete(key: &'static str, range_end: &'static str) -> pb::DeleteRangeRequest 
 }
 
 impl SoloCluster {
-    /// Takes the records that were logged since the last call, and returns those with this log reason as text.
+    /// Takes the records that were logged since the last call, and returns those with this log
+    /// reason as text.
     fn lines(&mut self, log_reason: LogReason) -> Vec<String> {
         let line = |(_, record): (LogReason, CallRecord)| {
             let CallRecord { method, user, subject, outcome, .. } = record;
@@ -129,7 +131,10 @@ fn rejections_and_changes_name_their_user() {
         CallInput::open(CallHead { credential: alice, ..HEAD }, Request::Watch(Default::default())),
     );
     solo.run(0);
-    solo.input(STREAM, CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    solo.input(
+        STREAM,
+        CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]),
+    );
     solo.run(0);
     solo.input(STREAM, CallInput::Cancel);
     solo.run(0);
@@ -186,11 +191,18 @@ fn a_name_that_is_no_user_is_logged_up_to_its_first_colon() {
 
 #[test]
 fn slow_calls_are_logged_at_a_bounded_rate_with_the_cause_of_their_wait() {
-    let mut solo = ready(ClientLimits { response_bytes: 30_000, chunk_bytes: 9000, ..ClientLimits::default() });
+    let mut solo = ready(ClientLimits {
+        response_bytes: 30_000,
+        chunk_bytes: 9000,
+        ..ClientLimits::default()
+    });
     solo.fill(600, 100);
     solo.input(0, CallInput::open(HEAD, Request::List(())));
     solo.run(0);
-    solo.input(1, CallInput::open(CallHead { timeout_ms: Some(1000), ..HEAD }, Request::Range(all_keys())));
+    solo.input(
+        1,
+        CallInput::open(CallHead { timeout_ms: Some(1000), ..HEAD }, Request::Range(all_keys())),
+    );
     solo.run(0);
     solo.run(800);
     (2..100).for_each(|slot| solo.input(slot, CallInput::open(HEAD, Request::Put(put(1, 1)))));
@@ -198,8 +210,9 @@ fn slow_calls_are_logged_at_a_bounded_rate_with_the_cause_of_their_wait() {
     solo.input(0, CallInput::Cancel);
     solo.run(0);
     solo.run(1_000);
-    let lines =
-        Vec::from_iter(solo.logged.iter().map(|(log_reason, it)| (*log_reason, it.method, it.times)));
+    let lines = Vec::from_iter(
+        solo.logged.iter().map(|(log_reason, it)| (*log_reason, it.method, it.times)),
+    );
     let none = CallTimes::default();
     assert_eq!(
         lines,
@@ -306,9 +319,11 @@ fn each_request_on_a_stream_counts_as_one_call() {
         solo.top();
         solo.run(0);
         let empty = request.method().decode(Bytes::new(), ClientLimits::default().txn).unwrap();
-        for input in
-            [CallInput::open(from("client"), empty), CallInput::Messages(vec![request; 30]), CallInput::Cancel]
-        {
+        for input in [
+            CallInput::open(from("client"), empty),
+            CallInput::Messages(vec![request; 30]),
+            CallInput::Cancel,
+        ] {
             solo.input(STREAM, input);
             solo.run(0);
         }

@@ -1,7 +1,8 @@
-//! Pins the error texts that released clients, commands and consoles compare against. Changing one of them would break those programs.
+//! Pins the error texts that released clients, commands and consoles compare against. Changing one
+//! of them would break those programs.
 
 use crate::replica::NotReadyReason;
-use crate::service::{ApiFamily, GrpcCode, Error};
+use crate::service::{ApiFamily, Error, GrpcCode};
 use crate::store::{AuthError, StoreError};
 
 #[test]
@@ -24,7 +25,8 @@ fn errors_of_access_control_have_their_released_texts_and_reasons() {
 
 #[test]
 fn released_clients_recognize_a_compacted_revision() {
-    for status in [ApiFamily::Native, ApiFamily::Etcd].map(|api| Error::from(StoreError::Compacted).status(api))
+    for status in [ApiFamily::Native, ApiFamily::Etcd]
+        .map(|api| Error::from(StoreError::Compacted).status(api))
     {
         assert_eq!((status.code, status.reason), (GrpcCode::OutOfRange, "COMPACTED"));
         assert_eq!(status.message, "etcdserver: mvcc: required revision has been compacted");

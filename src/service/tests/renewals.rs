@@ -56,7 +56,8 @@ fn with_streams(streams: usize) -> SoloCluster {
     solo
 }
 
-/// Returns a server that has just proposed a renewal of stream 0, and has deferred one of stream 1. Stream 2 is idle.
+/// Returns a server that has just proposed a renewal of stream 0, and has deferred one of stream 1.
+/// Stream 2 is idle.
 fn with_deferred() -> SoloCluster {
     let mut solo = with_streams(3);
     solo.renew(0, LEASE);

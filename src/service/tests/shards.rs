@@ -143,7 +143,8 @@ fn a_small_change_is_published_at_once_if_it_replaces_a_large_value() {
 
 #[test]
 fn a_large_delete_is_published_in_chunks_and_no_get_sees_a_part_of_it() {
-    let mut server = filled(ClientLimits { keys_per_slice: 100, ..ClientLimits::default() }, 6_000, 1);
+    let mut server =
+        filled(ClientLimits { keys_per_slice: 100, ..ClientLimits::default() }, 6_000, 1);
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
     server.solo.input(0, CallInput::open(HEAD, Request::DeleteRange(delete)));
     server.run(1);
@@ -196,7 +197,8 @@ fn each_get_of_a_failed_batch_fails() {
 
 #[test]
 fn the_service_sends_the_values_that_exceed_the_budget_of_a_worker() {
-    let mut server = filled(ClientLimits { shard_bytes: 100_000, ..ClientLimits::default() }, 50, 20_000);
+    let mut server =
+        filled(ClientLimits { shard_bytes: 100_000, ..ClientLimits::default() }, 50, 20_000);
     server.get(&HEAD, 50, false);
     server.run(1);
     assert_eq!(server.answers(), vec![Ok(Some(20_000)); 50]);
@@ -205,7 +207,9 @@ fn the_service_sends_the_values_that_exceed_the_budget_of_a_worker() {
     server.run_workers();
     assert_eq!(server.outputs.len(), 4, "the worker ends only its own calls");
     server.run(1);
-    assert!(server.solo.service.holds_no_resources() && server.shards[&ORIGIN].holds_no_resources());
+    assert!(
+        server.solo.service.holds_no_resources() && server.shards[&ORIGIN].holds_no_resources()
+    );
 }
 
 #[test]

@@ -40,7 +40,8 @@ impl SoloCluster {
         self.input(slot, CallInput::Messages(requests.into_iter().map(create).collect()));
     }
 
-    /// Sends requests on the watch stream. Returns the responses, including the delayed ones that end compacted watches.
+    /// Sends requests on the watch stream. Returns the responses, including the delayed ones that
+    /// end compacted watches.
     fn request(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<WatchResponse> {
         self.input(STREAM, CallInput::Messages(requests.into_iter().collect()));
         let mut responses = self.read(0);
@@ -111,7 +112,8 @@ fn a_compaction_overtakes_a_slow_watcher_only_beyond_the_history_that_is_kept_fo
     }
 }
 
-/// Returns a server where watch 0 starts at a compacted revision, and watch 1 at the current revision.
+/// Returns a server where watch 0 starts at a compacted revision, and watch 1 at the current
+/// revision.
 fn with_expiring_watch() -> SoloCluster {
     let mut solo = ready(ClientLimits::default());
     let compact = Request::Compact(pb::CompactionRequest { revision: 4, physical: false });
@@ -141,7 +143,10 @@ fn a_watch_from_a_compacted_revision_ends_after_a_pause_that_delays_no_other() {
 fn a_watch_from_a_compacted_revision_ends_before_progress_is_reported() {
     let mut solo = with_expiring_watch();
     let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
-    solo.input(STREAM, CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    solo.input(
+        STREAM,
+        CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]),
+    );
     let responses = solo.read::<WatchResponse>(0);
     assert!(responses.iter().map(|it| (it.watch_id, it.compact_revision)).eq([(0, 4), (-1, 0)]));
 }
@@ -205,7 +210,8 @@ fn a_stream_remembers_as_many_compacted_watches_as_it_has_had_at_once() {
 
 #[test]
 fn compacted_watches_that_are_never_cancelled_leave_memory_for_new_ones() {
-    let mut solo = compacted_with_stream(ClientLimits { watcher_bytes: 2000, ..ClientLimits::default() });
+    let mut solo =
+        compacted_with_stream(ClientLimits { watcher_bytes: 2000, ..ClientLimits::default() });
     for id in 0..80 {
         assert_eq!(ids(&solo.request([create(all_from(2))])), [id, id]);
     }
@@ -218,15 +224,18 @@ fn compacted_watches_that_are_never_cancelled_leave_memory_for_new_ones() {
 
 #[test]
 fn the_log_names_compacted_watches_and_no_client_hides_those_of_another() {
-    let (mut solo, alice) =
-        super::auth::enable_auth(compacted(ready(ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() })));
+    let (mut solo, alice) = super::auth::enable_auth(compacted(ready(ClientLimits {
+        bcrypt_cost: 4,
+        ..ClientLimits::default()
+    })));
     solo.logged.clear();
 
     let mut slots = 0..;
     let mut lines_for = |solo: &mut SoloCluster, host: u8, port: u16, watches: usize| {
         let addr = std::net::SocketAddr::from(([10, 0, 0, host], port));
         let source = Some(ClientIdentity { addr: Some(addr), ..ClientIdentity::default() }.into());
-        let head = CallHead { client: addr.ip(), identity: source, credential: alice.clone(), ..HEAD };
+        let head =
+            CallHead { client: addr.ip(), identity: source, credential: alice.clone(), ..HEAD };
         let slot = slots.next().unwrap();
         solo.input(slot, CallInput::open(head, Request::Watch(Default::default())));
         solo.run(0);
@@ -307,7 +316,8 @@ impl SoloCluster {
         self.write(Request::Compact(pb::CompactionRequest { revision, physical: false }));
     }
 
-    /// Ends the stream as a shutdown does. Returns the id and the revision of each further response.
+    /// Ends the stream as a shutdown does. Returns the id and the revision of each further
+    /// response.
     fn drain_stream(&mut self) -> Vec<(i64, i64)> {
         self.input(STREAM, CallInput::Drain);
         let mut responses = Vec::new();
@@ -381,7 +391,8 @@ fn a_shutdown_reports_progress_only_to_watches_that_could_not_resume() {
 #[test]
 fn a_shutdown_foresees_a_compaction_that_is_nearly_due() {
     for (writes, expected) in [(50, 0), (95, 1)] {
-        let mut solo = SoloCluster::with_history(ClientLimits::default(), 1 << 30, 1_000_000).ready();
+        let mut solo =
+            SoloCluster::with_history(ClientLimits::default(), 1 << 30, 1_000_000).ready();
         solo.watch([of_key(0)]);
         (0..writes).for_each(|_| drop(solo.write(Request::Put(put(1, 10_000)))));
 

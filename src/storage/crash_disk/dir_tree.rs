@@ -1,6 +1,8 @@
-//! Simulates the directory entries of the crash-test disk. A change becomes durable once its source or target directory is synced.
+//! Simulates the directory entries of the crash-test disk. A change becomes durable once its source
+//! or target directory is synced.
 //!
-//! A rename is atomic, even across directories. Syncing a directory does not make its own entry in its parent durable.
+//! A rename is atomic, even across directories. Syncing a directory does not make its own entry in
+//! its parent durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
@@ -46,10 +48,12 @@ impl DirTree {
         Ok(*self.live.get(&self.entry_key(path)?).ok_or(io::ErrorKind::NotFound)?)
     }
 
-    /// Returns the directory entry key for `path`. Its parent directory must exist, but the entry need not.
+    /// Returns the directory entry key for `path`. Its parent directory must exist, but the entry
+    /// need not.
     pub(super) fn entry_key(&self, path: &str) -> io::Result<DirEntryKey> {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let name = FileName::parse(name).map_or_else(|| DirEntryName::Other(name.into()), DirEntryName::Storage);
+        let name = FileName::parse(name)
+            .map_or_else(|| DirEntryName::Other(name.into()), DirEntryName::Storage);
         Ok((self.find(dir)?, name))
     }
 
@@ -64,14 +68,19 @@ impl DirTree {
     }
 
     /// Renames a file or directory, or removes it if `to` is `None`.
-    pub(super) fn rename_or_remove(&mut self, from: DirEntryKey, to: Option<DirEntryKey>) -> io::Result<()> {
+    pub(super) fn rename_or_remove(
+        &mut self,
+        from: DirEntryKey,
+        to: Option<DirEntryKey>,
+    ) -> io::Result<()> {
         let inode = self.live.remove(&from).ok_or(io::ErrorKind::NotFound)?;
         self.live.extend(to.clone().map(|to| (to, inode)));
         self.pending.push(DirEntryChange { from: Some(from), to, inode });
         Ok(())
     }
 
-    /// Makes the pending changes in a directory durable, along with all earlier changes to the same entries, on which they depend.
+    /// Makes the pending changes in a directory durable, along with all earlier changes to the same
+    /// entries, on which they depend.
     pub(super) fn sync(&mut self, dir: u64) {
         let mut keys = BTreeSet::new();
         let mut to_sync = Vec::new();
@@ -87,7 +96,8 @@ impl DirTree {
         to_sync.into_iter().rev().for_each(|change| self.apply_durably(change));
     }
 
-    /// Simulates a power loss: a random subset of the pending changes survives. Without `prng`, none does.
+    /// Simulates a power loss: a random subset of the pending changes survives. Without `prng`,
+    /// none does.
     pub(super) fn lose_power(&mut self, mut prng: Option<&mut Prng>) {
         for change in std::mem::take(&mut self.pending) {
             if prng.as_mut().is_some_and(|prng| prng.below(2) > 0) {
@@ -104,13 +114,15 @@ impl DirTree {
         self.pending.retain(|change| change.to.is_none() || change.inode != lost);
     }
 
-    /// Drops the entries of directories that are unreachable, even after a crash. Returns the inode numbers that are still reachable.
+    /// Drops the entries of directories that are unreachable, even after a crash. Returns the inode
+    /// numbers that are still reachable.
     pub(super) fn prune(&mut self) -> BTreeSet<u64> {
         let mut reachable = BTreeSet::from([ROOT]);
         let mut count = 0;
         // Repeat until a pass finds nothing new.
         while std::mem::replace(&mut count, reachable.len()) < reachable.len() {
-            let pending = self.pending.iter().filter_map(|change| Some((change.to.as_ref()?, &change.inode)));
+            let pending =
+                self.pending.iter().filter_map(|change| Some((change.to.as_ref()?, &change.inode)));
             for ((dir, _), inode) in self.live.iter().chain(&self.durable).chain(pending) {
                 if reachable.contains(dir) {
                     reachable.insert(*inode);

@@ -1,8 +1,15 @@
 //! Simulates a disk that loses unsynced data in a crash, for tests of storage and the simulator.
 //!
-//! Each file has live bytes, which a running process sees, and durable bytes. The same holds for directory entries. After a power loss, each sector and each directory entry that differs between the two gets either version at random. After the process is killed, the live version remains, but is no more durable than before. (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014, lists what real file systems guarantee. This disk guarantees only what [`DiskOp`] documents.)
+//! Each file has live bytes, which a running process sees, and durable bytes. The same holds for
+//! directory entries. After a power loss, each sector and each directory entry that differs between
+//! the two gets either version at random. After the process is killed, the live version remains,
+//! but is no more durable than before. (Pillai et al., "All File Systems Are Not Created Equal",
+//! OSDI 2014, lists what real file systems guarantee. This disk guarantees only what [`DiskOp`]
+//! documents.)
 //!
-//! Only the live version of a file is stored completely. The durable version of a block is saved when the block is first overwritten. The cost of an operation is thus proportional to the bytes that it writes, and that of a power loss to the bytes that are not durable:
+//! Only the live version of a file is stored completely. The durable version of a block is saved
+//! when the block is first overwritten. The cost of an operation is thus proportional to the bytes
+//! that it writes, and that of a power loss to the bytes that are not durable:
 //!
 //! ```text
 //!            block 0   block 1   block 2   block 3
@@ -18,14 +25,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 
-use self::dir_tree::{DirEntryName, DirTree, DirEntryKey};
-use super::op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName};
+use self::dir_tree::{DirEntryKey, DirEntryName, DirTree};
+use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, DiskReader, FileName};
 use crate::prng::Prng;
 
 /// The unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
 
-/// The number of recent durable writes for which the overwritten bytes are kept, so that a test can simulate a lost write.
+/// The number of recent durable writes for which the overwritten bytes are kept, so that a test can
+/// simulate a lost write.
 const MAX_REPLACED_WRITES: usize = 16;
 
 /// A simulated in-memory disk that can lose unsynced data in a crash.
@@ -38,11 +46,13 @@ pub struct CrashDisk {
     last_inode: u64,
     /// The inode number of the directory that [`DiskOp`]s apply to.
     current_dir: u64,
-    /// The most recent durable writes with their files' inode numbers, oldest first; at most [`MAX_REPLACED_WRITES`].
+    /// The most recent durable writes with their files' inode numbers, oldest first; at most
+    /// [`MAX_REPLACED_WRITES`].
     recent_writes: VecDeque<(u64, ReplacedWrite)>,
 }
 
-/// A durable write together with the bytes that it overwrote. Restoring those bytes simulates a drive that has lost the write.
+/// A durable write together with the bytes that it overwrote. Restoring those bytes simulates a
+/// drive that has lost the write.
 #[derive(Clone, Debug)]
 pub struct ReplacedWrite {
     /// The file's name when it was written.
@@ -62,9 +72,11 @@ struct FileContents {
     live: Vec<u8>,
     /// The file length that is sure to survive a power loss. At most the length of `live`.
     durable_len_bytes: usize,
-    /// The durable bytes of each block that has unsynced writes, by block number. All other blocks are durable up to `durable_len_bytes`.
+    /// The durable bytes of each block that has unsynced writes, by block number. All other blocks
+    /// are durable up to `durable_len_bytes`.
     before: BTreeMap<usize, OldBlock>,
-    /// A test has corrupted the file. This disables the check that rewrites leave durable bytes unchanged, because a rewrite may undo the corruption.
+    /// A test has corrupted the file. This disables the check that rewrites leave durable bytes
+    /// unchanged, because a rewrite may undo the corruption.
     is_corrupt: bool,
 }
 
@@ -94,7 +106,9 @@ impl CrashDisk {
                 self.names.rename_or_remove(from, Some(to)).expect("the renamed file exists");
             }
             DiskOp::Remove { file } => {
-                self.names.rename_or_remove(self.entry_key(*file), None).expect("the removed file exists");
+                self.names
+                    .rename_or_remove(self.entry_key(*file), None)
+                    .expect("the removed file exists");
             }
             DiskOp::Sync { .. } | DiskOp::SyncDir => {}
         }
@@ -119,7 +133,10 @@ impl CrashDisk {
         }
     }
 
-    /// Simulates an operation that was interrupted or failed after it began. A random part of the non-durable data that it wrote or should have synced is lost, and the rest stays non-durable. (A failed sync drops pages: Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020.)
+    /// Simulates an operation that was interrupted or failed after it began. A random part of the
+    /// non-durable data that it wrote or should have synced is lost, and the rest stays
+    /// non-durable. (A failed sync drops pages: Rebello et al., "Can Applications Recover from
+    /// fsync Failures?", USENIX ATC 2020.)
     ///
     /// # Panics
     /// Panics if the file doesn't exist.
@@ -166,8 +183,9 @@ impl CrashDisk {
 
     /// Returns the files in the current directory whose names parse as a [`FileName`].
     pub fn files(&self) -> impl Iterator<Item = FileName> {
-        let of_storage =
-            |name: &DirEntryName| if let DirEntryName::Storage(file) = name { Some(*file) } else { None };
+        let of_storage = |name: &DirEntryName| {
+            if let DirEntryName::Storage(file) = name { Some(*file) } else { None }
+        };
         self.names.names_in(self.current_dir).filter_map(of_storage)
     }
 
@@ -195,7 +213,8 @@ impl CrashDisk {
     fn create(&mut self, key: DirEntryKey, len_bytes: usize) {
         self.last_inode += 1;
         let file = self.last_inode;
-        self.files.insert(file, FileContents { live: vec![0; len_bytes], ..FileContents::default() });
+        self.files
+            .insert(file, FileContents { live: vec![0; len_bytes], ..FileContents::default() });
         self.names.add(key, file);
     }
 
@@ -292,7 +311,8 @@ impl FileContents {
         self.before.clear();
     }
 
-    /// Simulates a power loss: keeps the live or the durable version of each sector at random, and makes the result durable.
+    /// Simulates a power loss: keeps the live or the durable version of each sector at random, and
+    /// makes the result durable.
     fn lose_power(&mut self, prng: &mut Prng) {
         if self.before.is_empty() && self.durable_len_bytes == self.live.len() {
             return;
@@ -317,7 +337,13 @@ impl FileContents {
         }
     }
 
-    fn revert_random_sectors(&mut self, block: usize, before: &[u8], odds: SurvivalOdds, prng: &mut Prng) {
+    fn revert_random_sectors(
+        &mut self,
+        block: usize,
+        before: &[u8],
+        odds: SurvivalOdds,
+        prng: &mut Prng,
+    ) {
         let start = block * BLOCK_BYTES;
         let end = (start + BLOCK_BYTES).min(self.live.len());
         for (at, sector) in self.live[start..end].chunks_mut(SECTOR_BYTES).enumerate() {
@@ -332,7 +358,8 @@ impl FileContents {
     }
 }
 
-/// The probability that a sector keeps its live version in a crash. It is drawn uniformly from 0, 1/4, 1/2, 3/4 and 1.
+/// The probability that a sector keeps its live version in a crash. It is drawn uniformly from 0,
+/// 1/4, 1/2, 3/4 and 1.
 #[derive(Clone, Copy)]
 struct SurvivalOdds {
     quarters: u64,
@@ -469,7 +496,8 @@ mod tests {
             disk.execute(&DiskOp::WriteDurable(block_of(byte, 2 * BLOCK_BYTES)));
         }
         let recent_writes: Vec<&ReplacedWrite> = disk.recent_writes().collect();
-        let places: Vec<u64> = recent_writes.iter().map(|recent_writes| recent_writes.offset).collect();
+        let places: Vec<u64> =
+            recent_writes.iter().map(|recent_writes| recent_writes.offset).collect();
         assert_eq!(places, [2 * BLOCK_BYTES as u64, 0], "only the last write of a place");
         assert_eq!(recent_writes[0].before()[..2], [39, 39]);
         assert_eq!(recent_writes[0].before().len(), BLOCK_BYTES);

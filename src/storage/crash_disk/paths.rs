@@ -1,14 +1,16 @@
-//! Gives access to a [`CrashDisk`] by path, like a file system. Components are separated by `/`, and the empty path is the root directory.
+//! Gives access to a [`CrashDisk`] by path, like a file system. Components are separated by `/`,
+//! and the empty path is the root directory.
 
 #![allow(clippy::missing_errors_doc, reason = "each error is that of a file system")]
 
 use std::io::{self, ErrorKind};
 
-use super::dir_tree::{DirEntryName, DirEntryKey};
-use super::{FileContents, CrashDisk};
+use super::dir_tree::{DirEntryKey, DirEntryName};
+use super::{CrashDisk, FileContents};
 
 impl CrashDisk {
-    /// Selects the directory for all later [operations](crate::storage::DiskOp) and reads by file name. A missing directory behaves like an empty one.
+    /// Selects the directory for all later [operations](crate::storage::DiskOp) and reads by file
+    /// name. A missing directory behaves like an empty one.
     pub fn set_current_dir(&mut self, dir: &str) {
         self.current_dir = self.dir_inode(dir).unwrap_or(u64::MAX);
     }
@@ -33,7 +35,8 @@ impl CrashDisk {
         Ok(())
     }
 
-    /// Creates or overwrites a file. Its content is durable at once, but its directory entry is not.
+    /// Creates or overwrites a file. Its content is durable at once, but its directory entry is
+    /// not.
     pub fn put(&mut self, path: &str, bytes: &[u8]) -> io::Result<()> {
         if self.names.find(path).is_err() {
             self.create(self.new_entry_key(path)?, 0);

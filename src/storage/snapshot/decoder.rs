@@ -3,21 +3,22 @@
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-use super::frame::{SnapshotFrame, FrameKind, SnapshotFrameReader};
-use super::{FIRST_VERSION, V1_ITEM_HEADER_BYTES, SnapshotEncoder, SnapshotError, VERSION};
+use super::frame::{FrameKind, SnapshotFrame, SnapshotFrameReader};
+use super::{FIRST_VERSION, SnapshotEncoder, SnapshotError, V1_ITEM_HEADER_BYTES, VERSION};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::op::{BLOCK_BYTES, DiskReader, FileName};
 use crate::storage::recovery::RecoveryError;
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{
-    AuthSnapshotPart, ClaimSnapshotPart, ClusterId, Configuration, StoreFormat, HistoryStart, Index, Lease,
-    MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, SnapshotSection, Term,
+    AuthSnapshotPart, ClaimSnapshotPart, ClusterId, Configuration, HistoryStart, Index, Lease,
+    MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, SnapshotSection, StoreFormat, Term,
 };
 
 /// The number of bytes read from a file at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Decodes a snapshot that arrives in chunks of any size. After each chunk, call [`next_part`](SnapshotDecoder::next_part) until it returns `None`.
+/// Decodes a snapshot that arrives in chunks of any size. After each chunk, call
+/// [`next_part`](SnapshotDecoder::next_part) until it returns `None`.
 ///
 /// An item is returned as soon as its frame is verified, before the rest of the snapshot is.
 /// Collect the items in a new store, and replace the old one only after
@@ -28,7 +29,8 @@ pub struct SnapshotDecoder {
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
     item_count: u64,
-    /// What the footer counts besides key versions: each lease, and each frame of users, claims or other sections.
+    /// What the footer counts besides key versions: each lease, and each frame of users, claims or
+    /// other sections.
     other_count: u64,
     finished: bool,
 }
@@ -42,9 +44,11 @@ pub enum SnapshotPart {
         cluster: ClusterId,
         /// The snapshot's index, term, revision and configuration.
         meta: SnapshotMeta,
-        /// The store format and the oldest readable revision. `None` for version 1, which has no history.
+        /// The store format and the oldest readable revision. `None` for version 1, which has no
+        /// history.
         compacted: Option<HistoryStart>,
-        /// The expected number of keys, or 0 if unknown. It is only a hint for reserving memory, and is not verified.
+        /// The expected number of keys, or 0 if unknown. It is only a hint for reserving memory,
+        /// and is not verified.
         keys: usize,
     },
     /// A batch of key versions.
@@ -75,7 +79,8 @@ pub struct SnapshotSummary {
 /// Reads and verifies a whole snapshot file, and passes each item to `visit`.
 ///
 /// # Errors
-/// Returns an error if the file is corrupt or cannot be read. `visit` may already have received some items.
+/// Returns an error if the file is corrupt or cannot be read. `visit` may already have received
+/// some items.
 pub fn read_snapshot(
     disk: &impl DiskReader,
     file: FileName,
@@ -91,7 +96,8 @@ pub fn read_snapshot(
 /// Reads and verifies a whole snapshot file, and passes each part to `visit`.
 ///
 /// # Errors
-/// Returns an error if the file is corrupt or cannot be read. `visit` may already have received some parts.
+/// Returns an error if the file is corrupt or cannot be read. `visit` may already have received
+/// some parts.
 pub fn read_parts(
     disk: &impl DiskReader,
     file: FileName,
@@ -112,7 +118,9 @@ pub fn read_parts(
     }
 }
 
-/// Passes the intact parts of a snapshot to `visit`, and skips corrupt frames. If the header is corrupt, no part is passed. Returns the number of missing items, or `None` if the footer is lost.
+/// Passes the intact parts of a snapshot to `visit`, and skips corrupt frames. If the header is
+/// corrupt, no part is passed. Returns the number of missing items, or `None` if the footer is
+/// lost.
 pub fn read_intact_parts(
     disk: &impl DiskReader,
     file: FileName,
@@ -132,7 +140,9 @@ pub fn read_intact_parts(
             decoder.feed(read_or_zeros(disk, file, offset, len_bytes));
             match decoder.next_part() {
                 Ok(Some(SnapshotPart::Footer)) => return Some(0),
-                Err(SnapshotError::Count { said: expected_count, found: actual_count }) => return expected_count.checked_sub(actual_count),
+                Err(SnapshotError::Count { said: expected_count, found: actual_count }) => {
+                    return expected_count.checked_sub(actual_count);
+                }
                 Ok(Some(part)) => {
                     visit(part);
                     step_bytes = len_bytes;
@@ -145,14 +155,16 @@ pub fn read_intact_parts(
     None
 }
 
-/// Returns the version of the snapshot whose first bytes are `prefix`, or `None` if its header is corrupt.
+/// Returns the version of the snapshot whose first bytes are `prefix`, or `None` if its header is
+/// corrupt.
 pub(in crate::storage) fn version_of(prefix: &[u8]) -> Option<u32> {
     let mut frames = SnapshotFrameReader::new();
     frames.feed(Bytes::copy_from_slice(prefix));
     frames.next_frame().ok()??.payload.try_get_u32_le().ok()
 }
 
-/// Returns the store format of the snapshot whose first bytes are `prefix`, or `None` if its header is corrupt or incomplete.
+/// Returns the store format of the snapshot whose first bytes are `prefix`, or `None` if its header
+/// is corrupt or incomplete.
 #[must_use]
 pub fn snapshot_format(prefix: &[u8]) -> Option<StoreFormat> {
     let format = version_of(prefix)?.checked_sub(FIRST_VERSION)?;
@@ -195,7 +207,8 @@ impl SnapshotDecoder {
     /// Adds the next bytes of the file.
     ///
     /// # Panics
-    /// Panics if more than a maximum frame of earlier bytes is still buffered. Take all parts before feeding more.
+    /// Panics if more than a maximum frame of earlier bytes is still buffered. Take all parts
+    /// before feeding more.
     pub fn feed(&mut self, bytes: impl Into<Bytes>) {
         self.frames.feed(bytes.into());
     }
@@ -216,7 +229,9 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    /// Verifies the next frame, and copies it without decoding to `to`, which must encode the same snapshot version. The header must have been read already. Returns the resulting chunk of the new file and whether it is the last one, or `None` if more input is needed.
+    /// Verifies the next frame, and copies it without decoding to `to`, which must encode the same
+    /// snapshot version. The header must have been read already. Returns the resulting chunk of the
+    /// new file and whether it is the last one, or `None` if more input is needed.
     ///
     /// # Errors
     /// When the frame is corrupt.
@@ -224,13 +239,17 @@ impl SnapshotDecoder {
         &mut self,
         to: &mut SnapshotEncoder,
     ) -> Result<Option<(Bytes, bool)>, SnapshotError> {
-        Ok(self.frames.next_frame()?.map(|frame| (to.push_frame(&frame), frame.kind == FrameKind::Footer)))
+        Ok(self
+            .frames
+            .next_frame()?
+            .map(|frame| (to.push_frame(&frame), frame.kind == FrameKind::Footer)))
     }
 
     /// Returns the next part, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// Returns an error if the bytes are not a valid snapshot. The decoder must not be used after that.
+    /// Returns an error if the bytes are not a valid snapshot. The decoder must not be used after
+    /// that.
     pub fn next_part(&mut self) -> Result<Option<SnapshotPart>, SnapshotError> {
         if self.finished && self.frames.has_more() {
             return Err(SnapshotError::Trailing);
@@ -248,8 +267,7 @@ impl SnapshotDecoder {
         let part = match frame.kind {
             FrameKind::Header => self.read_header(frame, malformed)?,
             FrameKind::Items => {
-                let items =
-                    if self.version == FIRST_VERSION { read_v1_items } else { read_items };
+                let items = if self.version == FIRST_VERSION { read_v1_items } else { read_items };
                 let items = items(frame).ok_or(malformed)?;
                 self.item_count += items.len() as u64;
                 SnapshotPart::Items(items)
@@ -260,7 +278,8 @@ impl SnapshotDecoder {
                 SnapshotPart::Leases(leases)
             }
             FrameKind::Auth => {
-                // Decode from a slice, which copies. Otherwise each stored user would keep the whole frame in memory.
+                // Decode from a slice, which copies. Otherwise each stored user would keep the
+                // whole frame in memory.
                 let part = AuthSnapshotPart::decode(&frame.payload[..]).map_err(|_| malformed)?;
                 self.other_count += 1;
                 SnapshotPart::Auth(part)
@@ -283,7 +302,9 @@ impl SnapshotDecoder {
         Ok(Some(part))
     }
 
-    /// Verifies the checksums of all complete frames without decoding them. Use it instead of [`next_part`](SnapshotDecoder::next_part). Returns whether the bytes so far end with the footer.
+    /// Verifies the checksums of all complete frames without decoding them. Use it instead of
+    /// [`next_part`](SnapshotDecoder::next_part). Returns whether the bytes so far end with the
+    /// footer.
     pub(in crate::storage) fn skip_parts(&mut self) -> Result<bool, SnapshotError> {
         while let Some(frame) = self.frames.next_frame()? {
             self.finished = frame.kind == FrameKind::Footer;
@@ -385,13 +406,15 @@ fn read_v1_items(frame: SnapshotFrame) -> Option<Vec<KeyValue>> {
         let key_bytes = usize::from(rest.get_u16_le());
         let value_bytes = rest.get_u32_le() as usize;
         let revision = rest.get_i64_le();
-        let is_within_limits = (1..=MAX_KEY_BYTES).contains(&key_bytes) && value_bytes <= MAX_TXN_BYTES;
+        let is_within_limits =
+            (1..=MAX_KEY_BYTES).contains(&key_bytes) && value_bytes <= MAX_TXN_BYTES;
         if !is_within_limits || rest.len() < key_bytes + value_bytes {
             return None;
         }
         let key = rest.split_to(key_bytes);
         let value = rest.split_to(value_bytes);
-        // Version 1 stored only one revision per key and no write count, so treat each key as written once.
+        // Version 1 stored only one revision per key and no write count, so treat each key as
+        // written once.
         let mod_revision = revision;
         let create_revision = revision;
         let version = 1;

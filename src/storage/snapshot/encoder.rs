@@ -1,19 +1,22 @@
-//! Encodes a store's key versions, leases, users and other state into the frames of a snapshot file.
+//! Encodes a store's key versions, leases, users and other state into the frames of a snapshot
+//! file.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use super::FIRST_VERSION;
 use super::frame::{
-    FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, SnapshotFrame, FrameKind, SnapshotFrameWriter, open_frame,
+    FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, FrameKind, SnapshotFrame, SnapshotFrameWriter,
+    open_frame,
 };
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{
-    AuthSnapshotPart, ClaimSnapshotPart, ClusterId, StoreFormat, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
-    SnapshotMeta, SnapshotSection,
+    AuthSnapshotPart, ClaimSnapshotPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES,
+    MAX_TXN_BYTES, SnapshotMeta, SnapshotSection, StoreFormat,
 };
 
-/// Encodes a snapshot, one frame at a time. The returned chunks, concatenated in order, form the file. Each chunk consists of whole 4 KiB blocks.
+/// Encodes a snapshot, one frame at a time. The returned chunks, concatenated in order, form the
+/// file. Each chunk consists of whole 4 KiB blocks.
 #[derive(Debug)]
 pub struct SnapshotEncoder {
     version: u32,
@@ -27,7 +30,8 @@ pub struct SnapshotEncoder {
 }
 
 impl SnapshotEncoder {
-    /// Begins a snapshot of `cluster`'s store at `meta.index`. If `compacted` is `None`, the snapshot has version 1, which has no history.
+    /// Begins a snapshot of `cluster`'s store at `meta.index`. If `compacted` is `None`, the
+    /// snapshot has version 1, which has no history.
     #[must_use]
     pub fn new(
         cluster: ClusterId,
@@ -37,7 +41,8 @@ impl SnapshotEncoder {
         SnapshotEncoder::with_keys(cluster, meta, compacted, 0)
     }
 
-    /// Begins a snapshot like [`new`](SnapshotEncoder::new), and records the number of keys in the header so that a reader can reserve memory.
+    /// Begins a snapshot like [`new`](SnapshotEncoder::new), and records the number of keys in the
+    /// header so that a reader can reserve memory.
     #[must_use]
     pub fn with_keys(
         cluster: ClusterId,
@@ -60,14 +65,22 @@ impl SnapshotEncoder {
 
         let mut frames = SnapshotFrameWriter::new();
         let header = Some(frames.write(FrameKind::Header, keys.try_into().unwrap_or(0), &header));
-        SnapshotEncoder { version, frames, header, frame: open_frame(0), frame_item_count: 0, item_count: 0 }
+        SnapshotEncoder {
+            version,
+            frames,
+            header,
+            frame: open_frame(0),
+            frame_item_count: 0,
+            item_count: 0,
+        }
     }
 
     /// Adds a key version. Returns a chunk of the file about every 256 KiB.
     #[must_use]
     pub fn push(&mut self, item: &KeyValue) -> Option<Bytes> {
         let KeyValue { key, value, mod_revision, .. } = item;
-        let is_within_limits = (1..=MAX_KEY_BYTES).contains(&key.len()) && value.len() <= MAX_TXN_BYTES;
+        let is_within_limits =
+            (1..=MAX_KEY_BYTES).contains(&key.len()) && value.len() <= MAX_TXN_BYTES;
         assert!(is_within_limits, "an item outside the limits is in the store");
 
         if self.version == FIRST_VERSION {
@@ -86,7 +99,8 @@ impl SnapshotEncoder {
             return None;
         }
 
-        // Reserve an eighth more for the next frame, because its last item will take it beyond the nominal size.
+        // Reserve an eighth more for the next frame, because its last item will take it beyond the
+        // nominal size.
         let frame = self.close_frame(FULL_PAYLOAD_BYTES / 8 * 9);
         Some(self.with_header(frame))
     }
@@ -97,7 +111,8 @@ impl SnapshotEncoder {
         if leases.is_empty() {
             return None;
         }
-        let numbers = |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
+        let numbers =
+            |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
         let payload: Vec<u8> = leases.iter().flat_map(numbers).flat_map(u64::to_le_bytes).collect();
         self.item_count += leases.len() as u64;
         let frame = self.frames.write(FrameKind::Leases, leases.len() as u32, &payload);
@@ -119,7 +134,8 @@ impl SnapshotEncoder {
         self.write_after_items(FrameKind::Claims, 1, &part.encode_to_vec())
     }
 
-    /// Adds a section, and returns a chunk of the file. Returns `None` and drops the section if this snapshot version predates sections.
+    /// Adds a section, and returns a chunk of the file. Returns `None` and drops the section if
+    /// this snapshot version predates sections.
     #[must_use]
     pub fn push_section(&mut self, part: &SnapshotSection) -> Option<Bytes> {
         if self.version < FIRST_VERSION + u32::from(StoreFormat::QUOTAS.0) {
@@ -141,18 +157,24 @@ impl SnapshotEncoder {
         self.write_after_items(FrameKind::Footer, 0, &self.item_count.to_le_bytes())
     }
 
-    /// Closes the current frame of items, if it has any, and writes another frame after it. Returns both as one chunk.
+    /// Closes the current frame of items, if it has any, and writes another frame after it. Returns
+    /// both as one chunk.
     fn write_after_items(&mut self, kind: FrameKind, count: u32, payload: &[u8]) -> Bytes {
         let items = if self.frame_item_count > 0 { self.close_frame(0) } else { Bytes::new() };
         let frame = self.frames.write(kind, count, payload);
         [self.with_header(items), frame].concat().into()
     }
 
-    /// Closes and returns the current frame of items, and opens a new one with capacity for `next_bytes`.
+    /// Closes and returns the current frame of items, and opens a new one with capacity for
+    /// `next_bytes`.
     fn close_frame(&mut self, next_bytes: usize) -> Bytes {
         debug_assert!(self.frame_item_count > 0, "a frame of items is never empty");
         let frame = std::mem::replace(&mut self.frame, open_frame(next_bytes));
-        self.frames.close(FrameKind::Items as u32, std::mem::take(&mut self.frame_item_count), frame)
+        self.frames.close(
+            FrameKind::Items as u32,
+            std::mem::take(&mut self.frame_item_count),
+            frame,
+        )
     }
 
     /// Returns `frame`, preceded by the header frame if that has not been returned yet.

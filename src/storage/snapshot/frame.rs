@@ -1,4 +1,5 @@
-//! Reads and writes the checksummed frames that a snapshot file consists of. The parent module shows their layout.
+//! Reads and writes the checksummed frames that a snapshot file consists of. The parent module
+//! shows their layout.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -43,7 +44,8 @@ pub(super) enum FrameKind {
 #[derive(Debug)]
 pub(super) struct SnapshotFrame {
     pub(super) kind: FrameKind,
-    /// The number of items or leases in the frame. In the header frame, the number of keys in the snapshot.
+    /// The number of items or leases in the frame. In the header frame, the number of keys in the
+    /// snapshot.
     pub(super) count: u32,
     pub(super) payload: Bytes,
 }
@@ -60,7 +62,8 @@ pub(super) struct SnapshotFrameWriter {
 pub(super) struct SnapshotFrameReader {
     /// The start of a frame that spans several chunks. Only such frames are copied.
     buffer: BytesMut,
-    /// The unread bytes that follow `buffer`. Empty after [`next_frame`](SnapshotFrameReader::next_frame) has returned `None`.
+    /// The unread bytes that follow `buffer`. Empty after
+    /// [`next_frame`](SnapshotFrameReader::next_frame) has returned `None`.
     chunk: Bytes,
     number: u32,
     prev_crc: u32,
@@ -82,9 +85,13 @@ impl SnapshotFrameWriter {
         self.close(kind, count, frame)
     }
 
-    /// Fills in the header, checksum and padding of a frame from [`open_frame`] whose payload has been appended.
+    /// Fills in the header, checksum and padding of a frame from [`open_frame`] whose payload has
+    /// been appended.
     pub(super) fn close(&mut self, kind: u32, count: u32, mut frame: BytesMut) -> Bytes {
-        debug_assert!(frame.len() >= FRAME_HEADER_BYTES, "an open frame starts with a blank header");
+        debug_assert!(
+            frame.len() >= FRAME_HEADER_BYTES,
+            "an open frame starts with a blank header"
+        );
         let len = frame.len();
         let padded = len.next_multiple_of(BLOCK_BYTES);
         assert!(padded <= MAX_FRAME_BYTES, "a frame of {padded} bytes is over the limit");
@@ -107,7 +114,9 @@ impl SnapshotFrameReader {
         SnapshotFrameReader { buffer: BytesMut::new(), chunk: Bytes::new(), number: 0, prev_crc: 0 }
     }
 
-    /// Resets the reader to continue at a frame whose first bytes are `prefix`, for salvaging a corrupt file. `prev_crc` is the checksum of the previous frame. Returns the frame's stored checksum and its size, both unverified, or `None` if `prefix` is not a frame header.
+    /// Resets the reader to continue at a frame whose first bytes are `prefix`, for salvaging a
+    /// corrupt file. `prev_crc` is the checksum of the previous frame. Returns the frame's stored
+    /// checksum and its size, both unverified, or `None` if `prefix` is not a frame header.
     pub(super) fn resume(&mut self, prefix: &[u8], prev_crc: u32) -> Option<(u32, usize)> {
         let header = prefix.first_chunk::<FRAME_HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
@@ -145,8 +154,9 @@ impl SnapshotFrameReader {
     /// Returns the next frame, or `None` until all of its bytes have arrived.
     pub(super) fn next_frame(&mut self) -> Result<Option<SnapshotFrame>, SnapshotError> {
         let corrupt = SnapshotError::Frame { number: self.number };
-        let header =
-            self.peek(FRAME_HEADER_BYTES).and_then(|bytes| bytes.first_chunk::<FRAME_HEADER_BYTES>());
+        let header = self
+            .peek(FRAME_HEADER_BYTES)
+            .and_then(|bytes| bytes.first_chunk::<FRAME_HEADER_BYTES>());
         let Some(&header) = header else { return Ok(None) };
 
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
@@ -189,7 +199,9 @@ impl SnapshotFrameReader {
     }
 }
 
-/// Returns a frame with a blank header and capacity for a payload of this size. The buffer is aligned for direct I/O, so it is written to disk without a copy unless it outgrows that capacity.
+/// Returns a frame with a blank header and capacity for a payload of this size. The buffer is
+/// aligned for direct I/O, so it is written to disk without a copy unless it outgrows that
+/// capacity.
 pub(super) fn open_frame(payload_bytes: usize) -> BytesMut {
     let padded = (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(BLOCK_BYTES);
     let mut frame = aligned_buffer(padded);

@@ -1,6 +1,9 @@
-//! Defines the snapshot file, which holds the whole store at one log index. It is written once, and sent to peers unchanged.
+//! Defines the snapshot file, which holds the whole store at one log index. It is written once, and
+//! sent to peers unchanged.
 //!
-//! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header, any number of frames of users, leases, items (key versions), lock claims and other sections, and one footer.
+//! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header,
+//! any number of frames of users, leases, items (key versions), lock claims and other sections, and
+//! one footer.
 //!
 //! ```text
 //!  0        4       8      12       16       20      24
@@ -36,7 +39,9 @@
 //!                      u16        u32         u64
 //! ```
 //!
-//! The snapshot version is one more than the [`StoreFormat`](crate::types::StoreFormat) of the store. Version 2 has no leases and no users. Version 3 has no claims, no member list in its configuration, and no value above 1.5 MiB. Versions 4 and 5 have no frames of kind 7.
+//! The snapshot version is one more than the [`StoreFormat`](crate::types::StoreFormat) of the
+//! store. Version 2 has no leases and no users. Version 3 has no claims, no member list in its
+//! configuration, and no value above 1.5 MiB. Versions 4 and 5 have no frames of kind 7.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -51,7 +56,10 @@ mod frame;
 
 use thiserror::Error;
 
-pub use crate::storage::snapshot::decoder::{SnapshotDecoder, SnapshotPart, SnapshotSummary, read_intact_parts, read_parts, read_snapshot, snapshot_format};
+pub use crate::storage::snapshot::decoder::{
+    SnapshotDecoder, SnapshotPart, SnapshotSummary, read_intact_parts, read_parts, read_snapshot,
+    snapshot_format,
+};
 pub(super) use crate::storage::snapshot::decoder::{read_header, version_of};
 pub use crate::storage::snapshot::encoder::SnapshotEncoder;
 pub use crate::storage::snapshot::frame::MAX_FRAME_BYTES;
@@ -137,8 +145,8 @@ mod tests {
     use crate::proto::mvccpb::KeyValue;
     use crate::storage::op::BLOCK_BYTES;
     use crate::types::{
-        ClaimSnapshotPart, ClusterId, Configuration, StoreFormat, HistoryStart, Index, StoredClaim, ClusterMember, NodeId,
-        Revision, SnapshotMeta, Term,
+        ClaimSnapshotPart, ClusterId, ClusterMember, Configuration, HistoryStart, Index, NodeId,
+        Revision, SnapshotMeta, StoreFormat, StoredClaim, Term,
     };
 
     type Items = Vec<KeyValue>;
@@ -272,7 +280,8 @@ mod tests {
         other_items[0].lease = 1;
         let mut mixed = encode(&other_items);
         assert_eq!(mixed.len(), ours.len());
-        // The last frames of both files hold the same items at the same offset. Only the checksum chain from the earlier frames differs.
+        // The last frames of both files hold the same items at the same offset. Only the checksum
+        // chain from the earlier frames differs.
         let from = ours.len() - BLOCK_BYTES;
         mixed[from..].copy_from_slice(&ours[from..]);
         assert_matches!(decode(&mixed, 1 << 16), Err(SnapshotError::Frame { .. }));

@@ -1,21 +1,26 @@
-//! Checks that recovery reports corruption. A bad sector, a lost write or a missing file must never shorten the log without an error. The only exception is the end of the log, as long as the end mark does not cover it.
+//! Checks that recovery reports corruption. A bad sector, a lost write or a missing file must never
+//! shorten the log without an error. The only exception is the end of the log, as long as the end
+//! mark does not cover it.
 
 use std::assert_matches;
 
-use super::server::{StorageEvent, Server, run_history};
+use super::server::{Server, StorageEvent, run_history};
 use super::{SEGMENT_BYTES, meta};
 use crate::storage::op::{DiskReader, FileName};
 use crate::storage::{
-    CrashDisk, ServerIdentity, RecoveredState, RecoveryError, SegmentId, SnapshotEncoder, DurableStorage,
+    CrashDisk, DurableStorage, RecoveredState, RecoveryError, SegmentId, ServerIdentity,
+    SnapshotEncoder,
 };
 use crate::types::{ClusterId, Index, NodeId};
 
 /// Runs recovery on a disk that may be corrupt.
 fn recovered(disk: &CrashDisk) -> Result<RecoveredState, RecoveryError> {
-    DurableStorage::open_with_entries(disk, SEGMENT_BYTES).map(|found| found.expect("there is an identity"))
+    DurableStorage::open_with_entries(disk, SEGMENT_BYTES)
+        .map(|found| found.expect("there is an identity"))
 }
 
-/// Returns a server that has run the whole test history and some more appends, and the names of its segments. The last block of its log holds one entry.
+/// Returns a server that has run the whole test history and some more appends, and the names of its
+/// segments. The last block of its log holds one entry.
 fn intact_server() -> (Server, Vec<FileName>) {
     let Ok(mut server) = run_history(1, u64::MAX) else { panic!("no crash was planned") };
     for size in [9000, 10, 3000, 9000, 3000, 10, 15_000, 100, 9000, 3000] {
@@ -44,7 +49,8 @@ fn a_corrupt_sector_is_an_error_or_no_loss_except_in_the_last_block() {
                     Err(error) => assert!(error.to_string().contains(&file.to_string())),
                     Ok(found) if found.entries == tail => {}
                     Ok(found) => {
-                        // Corruption in the last block is indistinguishable from a torn write, so that block is dropped.
+                        // Corruption in the last block is indistinguishable from a torn write, so
+                        // that block is dropped.
                         assert_eq!(found.entries, tail[..tail.len() - 1]);
                         forgiven.push(sector / 8);
                     }
@@ -92,7 +98,8 @@ fn a_missing_file_is_named_unless_nothing_is_lost_with_it() {
         disk.delete_durably(file);
         match recovered(&disk) {
             Err(error) => assert!(error.to_string().contains("missing"), "{error}"),
-            // Without an end mark, no other file shows that the newest segment existed, so its loss goes undetected.
+            // Without an end mark, no other file shows that the newest segment existed, so its loss
+            // goes undetected.
             Ok(found) if Some(&file) == segments.last() => {
                 let shorter = found.entries.len();
                 assert_eq!(found.entries, server.model.tail()[..shorter]);
@@ -146,9 +153,18 @@ fn the_mark_of_another_server_proves_nothing() {
     let (mut server, _) = intact_server();
     server.mark();
     let mut disk = server.disk.clone();
-    server.disk.files().filter(|file| *file != FileName::LogEnd).for_each(|file| disk.delete_durably(file));
-    assert_matches!(DurableStorage::open_with_entries(&disk, SEGMENT_BYTES), Ok(None), "it is a new server");
-    let (_, ops) = DurableStorage::create(ServerIdentity { node: NodeId(99), cluster: None }, SEGMENT_BYTES);
+    server
+        .disk
+        .files()
+        .filter(|file| *file != FileName::LogEnd)
+        .for_each(|file| disk.delete_durably(file));
+    assert_matches!(
+        DurableStorage::open_with_entries(&disk, SEGMENT_BYTES),
+        Ok(None),
+        "it is a new server"
+    );
+    let (_, ops) =
+        DurableStorage::create(ServerIdentity { node: NodeId(99), cluster: None }, SEGMENT_BYTES);
     ops.iter().for_each(|op| disk.execute(op));
     assert!(recovered(&disk).expect("it has no damage").storage.needs_mark());
 }

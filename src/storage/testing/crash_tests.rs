@@ -2,7 +2,7 @@
 //! were replaced.
 
 use super::model::ExpectedState;
-use super::server::{StorageEvent, Server, CrashedServer, run_history};
+use super::server::{CrashedServer, Server, StorageEvent, run_history};
 use crate::prng::Prng;
 
 #[test]
@@ -54,7 +54,9 @@ fn any_event(model: &ExpectedState, prng: &mut Prng) -> StorageEvent {
             let term = model.term_at(index).expect("the log holds what follows the snapshot");
             StorageEvent::Snapshot { index, term }
         }
-        4 | 5 => StorageEvent::Truncate { first_retained: snapshot + 1 - prng.below(snapshot.min(3) + 1) },
+        4 | 5 => StorageEvent::Truncate {
+            first_retained: snapshot + 1 - prng.below(snapshot.min(3) + 1),
+        },
         6 => StorageEvent::Install { index: snapshot + 1 + prng.below(12), term },
         _ => {
             let conflict = prng.below(4) == 0;

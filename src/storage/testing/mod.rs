@@ -1,11 +1,12 @@
 //! Tests all of storage together, with a server on a disk that loses unsynced data.
 //!
 //! A [`Server`](server::Server) executes [`StorageEvent`](server::StorageEvent)s on a
-//! [`CrashDisk`](super::CrashDisk). A [`ExpectedState`](model::ExpectedState) has the state that recovery must
-//! find. A crash during an event may leave the state before it or one of its intermediate states.
+//! [`CrashDisk`](super::CrashDisk). An [`ExpectedState`](model::ExpectedState) has the state that
+//! recovery must find. A crash during an event may leave the state before it or one of its
+//! intermediate states.
 
-mod crash_tests;
 mod corruption_tests;
+mod crash_tests;
 mod model;
 mod salvage_tests;
 mod scripts;

@@ -16,7 +16,12 @@ pub(super) struct ExpectedState {
 
 impl ExpectedState {
     pub(super) fn new() -> ExpectedState {
-        ExpectedState { hard_state: HardState::default(), snapshot: (0, 0), base: 0, log: Vec::new() }
+        ExpectedState {
+            hard_state: HardState::default(),
+            snapshot: (0, 0),
+            base: 0,
+            log: Vec::new(),
+        }
     }
 
     pub(super) fn last(&self) -> u64 {
@@ -34,7 +39,8 @@ impl ExpectedState {
         self.log.extend_from_slice(entries);
     }
 
-    /// Restarts the log after the snapshot if the log ends before it or conflicts with it, as recovery does.
+    /// Restarts the log after the snapshot if the log ends before it or conflicts with it, as
+    /// recovery does.
     pub(super) fn reconcile(&mut self) {
         let (index, term) = self.snapshot;
         if index > self.base && self.term_at(index) != Some(term) {
@@ -51,7 +57,8 @@ impl ExpectedState {
     }
 
     pub(super) fn matches(&self, recovered: &RecoveredState) -> bool {
-        let snapshot = recovered.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
+        let snapshot =
+            recovered.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
         recovered.hard_state == self.hard_state
             && snapshot == self.snapshot
             && recovered.entries == self.tail()

@@ -6,8 +6,8 @@ use std::io;
 use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::{
-    CrashDisk, DiskReader, DiskOp, FileName, SalvageFinding, ServerIdentity, SegmentId, SnapshotEncoder,
-    SnapshotSource, DurableStorage, UNREADABLE, read_metadata, salvage,
+    CrashDisk, DiskOp, DiskReader, DurableStorage, FileName, SalvageFinding, SegmentId,
+    ServerIdentity, SnapshotEncoder, SnapshotSource, UNREADABLE, read_metadata, salvage,
 };
 use crate::types::Index;
 
@@ -16,7 +16,8 @@ const MIDDLE: FileName = FileName::Segment(SegmentId(2));
 /// An offset in the second entry of a segment.
 const SECOND_ENTRY: usize = 13_000;
 
-/// Returns a directory with nine entries, three per segment, and a snapshot at each of the given indexes. Each snapshot has three frames with one key version each.
+/// Returns a directory with nine entries, three per segment, and a snapshot at each of the given
+/// indexes. Each snapshot has three frames with one key version each.
 fn directory(snapshots: &[u64]) -> (CrashDisk, DurableStorage) {
     let (mut storage, mut ops) = DurableStorage::create(IDENTITY, SEGMENT_BYTES);
     ops.extend((1..=9).flat_map(|index| storage.append(None, &[entry(index, 1, 5000)])));
@@ -45,11 +46,14 @@ fn execute(disk: &mut CrashDisk, ops: &[DiskOp]) {
     }
 }
 
-/// Salvages the disk. Returns the indexes of the saved snapshot and entries, and the findings about missing data.
+/// Salvages the disk. Returns the indexes of the saved snapshot and entries, and the findings about
+/// missing data.
 fn saved(disk: &impl DiskReader, skips_corruption: bool) -> (Vec<u64>, Vec<SalvageFinding>) {
     let mut found = salvage(disk, skips_corruption).expect("the format is known");
     assert_matches!(found.findings[0], SalvageFinding::Corruption(_), "{:?}", found.findings);
-    found.findings.retain(|it| !matches!(it, SalvageFinding::Corruption(_) | SalvageFinding::LogEnd(_)));
+    found
+        .findings
+        .retain(|it| !matches!(it, SalvageFinding::Corruption(_) | SalvageFinding::LogEnd(_)));
     let entries = found.entries.iter().map(|entry| entry.index().0);
     ([found.snapshot.index.0].into_iter().chain(entries).collect(), found.findings)
 }
@@ -90,7 +94,10 @@ fn the_intact_frames_of_a_snapshot_are_saved_if_the_log_before_it_is_gone() {
     assert_eq!(saved(&disk, false), (vec![2], vec![missing(3, 9), SalvageFinding::LeftOut]));
     assert_eq!(saved(&disk, true), (vec![8, 9], vec![SalvageFinding::MissingVersions(file, 1)]));
     disk.corrupt(file, |bytes| bytes.truncate(700_000));
-    assert_eq!(saved(&disk, true), (vec![8, 9], vec![SalvageFinding::UnknownMissingVersions(file)]));
+    assert_eq!(
+        saved(&disk, true),
+        (vec![8, 9], vec![SalvageFinding::UnknownMissingVersions(file)])
+    );
 }
 
 #[test]
@@ -103,7 +110,8 @@ fn entries_that_a_leader_replaced_are_not_saved() {
     assert_eq!(saved(&disk, true).1, []);
 }
 
-/// A disk on which every read that covers the given offset of the given file fails with the given error.
+/// A disk on which every read that covers the given offset of the given file fails with the given
+/// error.
 struct FailingDisk(CrashDisk, FileName, u64, io::ErrorKind);
 
 impl DiskReader for FailingDisk {

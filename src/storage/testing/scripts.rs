@@ -1,6 +1,8 @@
-//! Runs the golden scripts in `testscripts/`. Each script shows one behaviour of a server's data directory.
+//! Runs the golden scripts in `testscripts/`. Each script shows one behaviour of a server's data
+//! directory.
 //!
-//! A command prints its disk operations, one per line. `crash` interrupts the operations of the next command. `restart` prints the recovered state and the repairs.
+//! A command prints its disk operations, one per line. `crash` interrupts the operations of the
+//! next command. `restart` prints the recovered state and the repairs.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -11,7 +13,7 @@ use test_each_file::test_each_path;
 
 use super::{CLUSTER, IDENTITY, entry, meta};
 use crate::storage::op::{BlockWrite, DiskOp, FileName, SnapshotSource};
-use crate::storage::{CrashDisk, ServerIdentity, RecoveredState, SnapshotEncoder, DurableStorage};
+use crate::storage::{CrashDisk, DurableStorage, RecoveredState, ServerIdentity, SnapshotEncoder};
 use crate::types::{Entry, HardState, Index, NodeId, Term};
 
 test_each_path! { in "./src/storage/testscripts" as golden => run_script }
@@ -38,7 +40,8 @@ struct CrashPoint {
     sectors: usize,
 }
 
-/// The commands of a script. `sizes` lists the value size of each entry in bytes, separated by commas.
+/// The commands of a script. `sizes` lists the value size of each entry in bytes, separated by
+/// commas.
 #[derive(goldenscript::Command)]
 enum Command {
     /// Starts a new server. A segment has this many blocks of 4096 bytes, including its header. The
@@ -176,7 +179,8 @@ impl ScriptRunner {
 impl ScriptRunner {
     fn start(&mut self, blocks: u64, is_looking: bool) -> String {
         self.segment_bytes = blocks * 4096;
-        let identity = ServerIdentity { cluster: IDENTITY.cluster.filter(|_| !is_looking), ..IDENTITY };
+        let identity =
+            ServerIdentity { cluster: IDENTITY.cluster.filter(|_| !is_looking), ..IDENTITY };
         let (storage, ops) = DurableStorage::create(identity, self.segment_bytes);
         self.storage = Some(storage);
         self.execute(&ops)
@@ -242,7 +246,8 @@ impl ScriptRunner {
     }
 
     fn revert(&mut self, file: FileName, offset: u64) -> Result<(), Box<dyn Error>> {
-        let write = self.disk.recent_writes().find(|write| write.file == file && write.offset == offset);
+        let write =
+            self.disk.recent_writes().find(|write| write.file == file && write.offset == offset);
         let before = write.ok_or("the write is not remembered")?.before();
         let start = offset as usize;
         self.disk.corrupt(file, |bytes| {

@@ -7,7 +7,7 @@ use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
 use crate::prng::Prng;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::op::{DiskOp, FileName, SnapshotSource};
-use crate::storage::{CrashDisk, RecoveredState, SnapshotEncoder, DurableStorage, read_snapshot};
+use crate::storage::{CrashDisk, DurableStorage, RecoveredState, SnapshotEncoder, read_snapshot};
 use crate::types::{Entry, HardState, Index, NodeId, Term};
 
 /// A change that a test applies to a server's storage.
@@ -39,7 +39,8 @@ pub(super) enum StorageEvent {
     Join,
 }
 
-/// The disk operations of one event, and the states that a crash during them may leave. The last state is the one after all operations.
+/// The disk operations of one event, and the states that a crash during them may leave. The last
+/// state is the one after all operations.
 struct Step {
     ops: Vec<DiskOp>,
     states: Vec<ExpectedState>,
@@ -83,7 +84,9 @@ impl Server {
                 self.run(Step { ops, states: vec![after] })
             }
             StorageEvent::Append { first, term, sizes } => self.append(*first, *term, sizes),
-            StorageEvent::Snapshot { index, term } => self.snapshot(SnapshotSource::Local, *index, *term),
+            StorageEvent::Snapshot { index, term } => {
+                self.snapshot(SnapshotSource::Local, *index, *term)
+            }
             StorageEvent::Truncate { first_retained } => {
                 let ops = self.storage.truncate_before(Index(*first_retained));
                 self.run(Step { ops, states: vec![self.model.clone()] })

@@ -1,14 +1,15 @@
-//! Checks that segment versions keep earlier releases from opening a log with a format upgrade that they do not support.
+//! Checks that segment versions keep earlier releases from opening a log with a format upgrade that
+//! they do not support.
 
 use std::assert_matches;
 
 use super::SEGMENT_BYTES;
 use crate::prng::Prng;
 use crate::storage::{
-    CrashDisk, DiskOp, ServerIdentity, RecoveryError, DurableStorage, WAL_VERSION, file_versions,
+    CrashDisk, DiskOp, DurableStorage, RecoveryError, ServerIdentity, WAL_VERSION, file_versions,
 };
 use crate::types::{
-    ClusterId, Command, Entry, EntryBuilder, EntryKind, StoreFormat, Index, NodeId, Term,
+    ClusterId, Command, Entry, EntryBuilder, EntryKind, Index, NodeId, StoreFormat, Term,
 };
 
 fn entry(index: u64, command: &Command) -> Entry {
@@ -43,7 +44,9 @@ fn no_crash_leaves_a_finalized_upgrade_in_a_log_that_earlier_releases_open() {
             disk.tear(op, &mut prng);
         }
         disk.lose_power(&mut prng);
-        let found = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
+        let found = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES)
+            .expect("no damage")
+            .expect("a server");
         let is_closed = versions(&disk) == [WAL_VERSION];
         assert!(found.entries.len() == 1 && done < 2 || is_closed && found.entries.len() == 2);
         assert_eq!(found.storage.log_format() == Some(StoreFormat::LATEST), is_closed);
@@ -62,7 +65,8 @@ fn released_formats_keep_their_versions() {
         let (mut disk, ops) = upgrading(StoreFormat::VERSIONED, StoreFormat(format));
         ops.iter().for_each(|op| disk.execute(op));
 
-        let found = DurableStorage::open(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
+        let found =
+            DurableStorage::open(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
         assert_eq!((versions(&disk), found.storage.log_format()), (vec![version], named));
     }
 }
@@ -71,7 +75,8 @@ fn released_formats_keep_their_versions() {
 fn later_segments_keep_the_version_after_a_restart() {
     let (mut disk, ops) = upgrading(StoreFormat::AUTOMATIC, StoreFormat::LATEST);
     ops.iter().for_each(|op| disk.execute(op));
-    let mut found = DurableStorage::open(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
+    let mut found =
+        DurableStorage::open(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
     let value = vec![0; SEGMENT_BYTES as usize / 2].into();
     let set = Command::Set { key: "k".into(), value };
     let ops = found.storage.append(None, &[entry(3, &set), entry(4, &set)]);

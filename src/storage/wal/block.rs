@@ -1,4 +1,5 @@
-//! Encodes a block, the unit in which the log is written: a header that ties the block to its position, followed by entry records as the leader encoded them.
+//! Encodes a block, the unit in which the log is written: a header that ties the block to its
+//! position, followed by entry records as the leader encoded them.
 //!
 //! ```text
 //!  0       4      8          16           24       28     32
@@ -11,9 +12,15 @@
 //! A block begins at the next multiple of [`ALIGN_BYTES`] after the one before it. It need not be
 //! aligned to the disk's own blocks of 4 KiB.
 //!
-//! Each record carries the leader's checksum, but that checksum is also correct in a stale copy of the record. The header therefore ties the records to this block. `tags` is a checksum over the first eight bytes of each record (its own checksum and its length), and `crc32` covers the block's [`BlockPosition`] and the header from byte 4 on. A block is thus invalid if it was written by another server, for another segment or offset, or with other records. Including the node id also keeps a client from crafting a value that recovery would take for a block header.
+//! Each record carries the leader's checksum, but that checksum is also correct in a stale copy of
+//! the record. The header therefore ties the records to this block. `tags` is a checksum over the
+//! first eight bytes of each record (its own checksum and its length), and `crc32` covers the
+//! block's [`BlockPosition`] and the header from byte 4 on. A block is thus invalid if it was
+//! written by another server, for another segment or offset, or with other records. Including the
+//! node id also keeps a client from crafting a value that recovery would take for a block header.
 //!
-//! A *restart* block holds no records. It states that the log continues after `base index`, because a snapshot covers everything before.
+//! A *restart* block holds no records. It states that the log continues after `base index`, because
+//! a snapshot covers everything before.
 //!
 //! Header and alignment add at most 39 bytes to the records of a block.
 
@@ -34,7 +41,8 @@ pub(super) const MAX_BLOCK_BYTES: usize = MAX_ENTRY_BYTES + BLOCK_BYTES;
 
 pub(super) const KIND_ENTRIES: u32 = 0x6e65_6b6d; // "mken"
 pub(super) const KIND_RESTART: u32 = 0x6572_6b6d; // "mkre"
-/// The number of leading bytes of each record that the header's `tags` checksum covers: the record's own checksum and its length.
+/// The number of leading bytes of each record that the header's `tags` checksum covers: the
+/// record's own checksum and its length.
 const TAG_BYTES: usize = 8;
 
 /// The position of a block, which is unique among all servers and segments.
@@ -83,7 +91,11 @@ pub(super) fn count_fitting(entries: &[Entry], max_bytes: usize) -> usize {
 }
 
 /// Encodes a block of entries in parts, without copying the records.
-pub(super) fn encode_entries(position: BlockPosition, sequence: u64, entries: &[Entry]) -> Vec<Bytes> {
+pub(super) fn encode_entries(
+    position: BlockPosition,
+    sequence: u64,
+    entries: &[Entry],
+) -> Vec<Bytes> {
     let base = entries.first().expect("a block of entries has one").index().prev();
     let records: Vec<Bytes> = entries.iter().map(|entry| entry.record().clone()).collect();
     let length: usize = records.iter().map(Bytes::len).sum();
@@ -103,7 +115,8 @@ pub(super) fn encode_entries(position: BlockPosition, sequence: u64, entries: &[
 pub(super) fn encode_restart(position: BlockPosition, sequence: u64, base: Index) -> Bytes {
     let header_bytes = HEADER_BYTES;
     let tags = tags(&[]);
-    BlockHeader { sequence, base, header_bytes, length_bytes: 0, tags, kind: KIND_RESTART }.encode(position)
+    BlockHeader { sequence, base, header_bytes, length_bytes: 0, tags, kind: KIND_RESTART }
+        .encode(position)
 }
 
 impl BlockHeader {
@@ -120,14 +133,18 @@ impl BlockHeader {
         header.freeze()
     }
 
-    /// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was written for `position`.
+    /// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was
+    /// written for `position`.
     pub(super) fn decode(position: BlockPosition, bytes: &[u8]) -> Option<BlockHeader> {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
         let u64_at = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("inside"));
-        // Check the kind before the checksum, because it is cheaper and recovery tries every aligned offset of the free space.
+        // Check the kind before the checksum, because it is cheaper and recovery tries every
+        // aligned offset of the free space.
         let kind = u32_at(4);
-        if ![KIND_ENTRIES, KIND_RESTART].contains(&kind) || u32_at(0) != checksum(position, &header[4..]) {
+        if ![KIND_ENTRIES, KIND_RESTART].contains(&kind)
+            || u32_at(0) != checksum(position, &header[4..])
+        {
             return None;
         }
 
@@ -143,7 +160,8 @@ impl BlockHeader {
         self.header_bytes + self.length_bytes as usize
     }
 
-    /// Decodes the records after the header. Returns `None` if any of them is corrupt or does not belong to this block.
+    /// Decodes the records after the header. Returns `None` if any of them is corrupt or does not
+    /// belong to this block.
     pub(super) fn content(&self, block: &Bytes) -> Option<BlockContent> {
         let end = self.len_bytes();
         if self.kind == KIND_RESTART && self.length_bytes == 0 {
@@ -194,7 +212,8 @@ mod tests {
     use super::*;
     use crate::types::{Command, EntryBuilder, EntryKind, Term};
 
-    const POSITION: BlockPosition = BlockPosition { node: NodeId(1), segment: SegmentId(2), offset: 8192 };
+    const POSITION: BlockPosition =
+        BlockPosition { node: NodeId(1), segment: SegmentId(2), offset: 8192 };
 
     fn entry(index: u64, value_bytes: usize) -> Entry {
         let mut builder = EntryBuilder::new(EntryKind::Commands, 0);

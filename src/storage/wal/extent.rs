@@ -1,11 +1,13 @@
-//! Maps log indexes to byte ranges in the segments, so that old entries can be read from disk while the log is being appended to.
+//! Maps log indexes to byte ranges in the segments, so that old entries can be read from disk while
+//! the log is being appended to.
 //!
 //! ```text
 //!   wal-07  | 1-40 | 41-55 | 56-70 | 68-80 | 81-92 |      68-80 replaced 68-70
 //!           '-- extent from 1 -----+-- from 68 ----'
 //! ```
 //!
-//! An extent is a run of blocks in one segment, in which no block replaces earlier entries. Its valid entries end where those of the next extent begin.
+//! An extent is a run of blocks in one segment, in which no block replaces earlier entries. Its
+//! valid entries end where those of the next extent begin.
 
 use std::collections::VecDeque;
 
@@ -17,7 +19,8 @@ use super::replay::{align, decode_header};
 use crate::storage::op::FileName;
 use crate::types::{Entry, Index};
 
-/// An extent stops growing at this fraction of a segment. That bounds the size of a read, because an extent is read as a whole.
+/// An extent stops growing at this fraction of a segment. That bounds the size of a read, because
+/// an extent is read as a whole.
 const EXTENTS_PER_SEGMENT: u64 = 32;
 
 /// The extents of a log, in ascending order of their entries' indexes.
@@ -38,12 +41,15 @@ pub struct LogExtent {
 }
 
 impl ExtentIndex {
-    /// Adds a block, which replaces all entries from its first index on. `file_bytes` is the size of its segment. The block is merged into the last extent if it directly follows it and that extent is still small.
+    /// Adds a block, which replaces all entries from its first index on. `file_bytes` is the size
+    /// of its segment. The block is merged into the last extent if it directly follows it and that
+    /// extent is still small.
     pub(super) fn push(&mut self, block: LogExtent, file_bytes: u64) {
         while self.0.pop_back_if(|extent| extent.first >= block.first).is_some() {}
         if let Some(previous) = self.0.back_mut() {
-            let is_contiguous = (previous.position.segment, previous.end_bytes, previous.last.next())
-                == (block.position.segment, block.position.offset, block.first);
+            let is_contiguous =
+                (previous.position.segment, previous.end_bytes, previous.last.next())
+                    == (block.position.segment, block.position.offset, block.first);
             if is_contiguous && (previous.len_bytes() as u64) < file_bytes / EXTENTS_PER_SEGMENT {
                 previous.end_bytes = block.end_bytes;
                 previous.last = block.last;
@@ -89,12 +95,15 @@ impl LogExtent {
         (self.end_bytes - self.position.offset) as usize
     }
 
-    /// Decodes the extent's entries from the bytes that were read, and stops at the first invalid block. Such a block may be corrupt or not written yet, or the file may have been reused for another segment.
+    /// Decodes the extent's entries from the bytes that were read, and stops at the first invalid
+    /// block. Such a block may be corrupt or not written yet, or the file may have been reused for
+    /// another segment.
     #[must_use]
     pub(in crate::storage) fn entries(&self, bytes: &Bytes) -> Vec<Entry> {
         let mut position = self.position;
         let mut wanted = Vec::new();
-        while let rest = bytes.slice(bytes.len().min((position.offset - self.position.offset) as usize)..)
+        while let rest =
+            bytes.slice(bytes.len().min((position.offset - self.position.offset) as usize)..)
             && let Some(block) = decode_header(self.version, position, &rest)
             && let Some(BlockContent::Entries(entries)) = block.content(&rest)
         {

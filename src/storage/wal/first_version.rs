@@ -1,4 +1,5 @@
-//! Reads log blocks in layout version 1, which the first release wrote. This release never writes that layout.
+//! Reads log blocks in layout version 1, which the first release wrote. This release never writes
+//! that layout.
 //!
 //! ```text
 //!  0       4       8         16         24       32           40       44     48      52     56
@@ -10,9 +11,11 @@
 //! Each block begins at a multiple of 4 KiB. `crc32` covers the server's id and the header from
 //! byte 4 on. The records and `tags` are those of [`block`](super::block).
 //!
-//! Old segments are not converted. Recovery continues the log in a new segment, in the same crash-safe way as when a segment is full. Snapshots later retire the old segments like any others.
+//! Old segments are not converted. Recovery continues the log in a new segment, in the same
+//! crash-safe way as when a segment is full. Snapshots later retire the old segments like any
+//! others.
 
-use super::block::{BlockHeader, KIND_ENTRIES, BlockPosition, KIND_RESTART};
+use super::block::{BlockHeader, BlockPosition, KIND_ENTRIES, KIND_RESTART};
 use crate::types::{Index, NodeId};
 
 pub(super) const VERSION: u32 = 1;
@@ -20,12 +23,14 @@ pub(super) const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 56;
 const MAGIC: u32 = 0x6c62_6b6d; // "mkbl"
 
-/// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was written for `position`.
+/// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was written
+/// for `position`.
 pub(super) fn decode(position: BlockPosition, bytes: &[u8]) -> Option<BlockHeader> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
     let u64_at = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("inside"));
-    let is_at_position = u32_at(4) == MAGIC && u64_at(8) == position.segment.0 && u64_at(24) == position.offset;
+    let is_at_position =
+        u32_at(4) == MAGIC && u64_at(8) == position.segment.0 && u64_at(24) == position.offset;
     if !is_at_position || u32_at(0) != checksum(position.node, &header[4..]) {
         return None;
     }
@@ -61,7 +66,9 @@ mod tests {
     use super::super::{ReplayedLog, SegmentId, replay};
     use super::*;
     use crate::prng::Prng;
-    use crate::storage::{BLOCK_BYTES, CrashDisk, CorruptionKind, DiskReader, DiskOp, FileName, RecoveryError};
+    use crate::storage::{
+        BLOCK_BYTES, CorruptionKind, CrashDisk, DiskOp, DiskReader, FileName, RecoveryError,
+    };
     use crate::types::{Entry, EntryBuilder, EntryKind, Term};
 
     const NODE: NodeId = NodeId(7);
@@ -72,7 +79,8 @@ mod tests {
         EntryBuilder::new(EntryKind::Noop, 0).seal(Index(index), Term(1))
     }
 
-    /// Encodes a version 1 block with the sequence number `index`, which contains the entry at that index.
+    /// Encodes a version 1 block with the sequence number `index`, which contains the entry at that
+    /// index.
     fn block(segment: SegmentId, offset: usize, index: u64) -> Vec<u8> {
         let record = entry(index).record().clone();
         let mut header = MAGIC.to_le_bytes().to_vec();
@@ -173,7 +181,11 @@ mod tests {
         };
         crash_at_every_op(|| flipped(3 * BLOCK_BYTES + HEADER_BYTES), 2);
         for at in 0..HEADER_BYTES + entry(2).len_bytes() {
-            let expected = if at < HEADER_BYTES { CorruptionKind::MissingBlock } else { CorruptionKind::Block };
+            let expected = if at < HEADER_BYTES {
+                CorruptionKind::MissingBlock
+            } else {
+                CorruptionKind::Block
+            };
             let error = read(&flipped(2 * BLOCK_BYTES + at)).err();
             assert_matches!(error, Some(RecoveryError::Corrupt { corruption, .. }) if corruption == expected, "byte {at}: {error:?}");
         }

@@ -1,4 +1,5 @@
-//! The write-ahead log: stores Raft's log on disk as segment files that consist of blocks. The log is appended to, verified at startup, read in [extents](extent), and truncated from the front.
+//! The write-ahead log: stores Raft's log on disk as segment files that consist of blocks. The log
+//! is appended to, verified at startup, read in [extents](extent), and truncated from the front.
 //!
 //! ```text
 //!  wal-07                            wal-08 (being written)                 spare-3
@@ -12,7 +13,8 @@
 //! Each block is durable before the next one is begun, so a crash can tear only the last one.
 //! Blocks have consecutive sequence numbers across segments.
 //!
-//! **Rewrite.** Blocks are packed: each begins where the one before it ends. The disk is written in pages of 4 KiB, so a partly filled last page is written again together with the next block:
+//! **Rewrite.** Blocks are packed: each begins where the one before it ends. The disk is written in
+//! pages of 4 KiB, so a partly filled last page is written again together with the next block:
 //!
 //! ```text
 //!  append 1:  | blk 1 | zeros ................ |
@@ -29,17 +31,25 @@
 //! entries from that index on (Raft §5.3: a follower deletes entries that conflict with the
 //! leader's). Nothing is erased on disk. Replay applies the blocks in the same order.
 //!
-//! **Roll.** When a segment is full, a preallocated *spare* file becomes the next one: it gets the new segment's header, is synced and renamed, and the directory is synced. A file thus has a segment's name only if its header is durable, and the existence of a later segment proves that every block of this one was durable.
+//! **Roll.** When a segment is full, a preallocated *spare* file becomes the next one: it gets the
+//! new segment's header, is synced and renamed, and the directory is synced. A file thus has a
+//! segment's name only if its header is durable, and the existence of a later segment proves that
+//! every block of this one was durable.
 //!
-//! **Truncation.** Segments that a snapshot covers are *retired* from the front: each is renamed to a spare, or removed if there are enough spares. The old blocks stay in the file. Their checksums include the old segment's id, so they are invalid in a new segment.
+//! **Truncation.** Segments that a snapshot covers are *retired* from the front: each is renamed to
+//! a spare, or removed if there are enough spares. The old blocks stay in the file. Their checksums
+//! include the old segment's id, so they are invalid in a new segment.
 //!
 //! **Restart.** After a snapshot was installed, a restart block records that the log continues
 //! after it. All older segments are retired once that block is durable, not before. Otherwise a
 //! crash could leave the end of the old log without its beginning.
 //!
-//! **Upgrade.** Before the entry that finalizes an upgrade is appended, the header of the last segment is rewritten with the new format's version, so that earlier releases reject the log. The header lies within one sector, so this write is atomic.
+//! **Upgrade.** Before the entry that finalizes an upgrade is appended, the header of the last
+//! segment is rewritten with the new format's version, so that earlier releases reject the log. The
+//! header lies within one sector, so this write is atomic.
 //!
-//! [`mod@replay`] describes recovery, [`scrub`] the removal of corrupt segments, and [`first_version`] the logs of the first release.
+//! [`mod@replay`] describes recovery, [`scrub`] the removal of corrupt segments, and
+//! [`first_version`] the logs of the first release.
 
 mod block;
 mod extent;
@@ -53,11 +63,13 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::storage::wal::block::{ALIGN_BYTES, MAX_BLOCK_BYTES, BlockPosition};
+use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
+use crate::storage::wal::block::{ALIGN_BYTES, BlockPosition, MAX_BLOCK_BYTES};
 use crate::storage::wal::extent::ExtentIndex;
 use crate::storage::wal::segment::{PACKED_VERSION, SegmentHeader, version_for};
-use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
-use crate::types::{Entry, StoreFormat, Index, LOG_HEADER_BYTES, LogSpace, MAX_ENTRY_BYTES, NodeId};
+use crate::types::{
+    Entry, Index, LOG_HEADER_BYTES, LogSpace, MAX_ENTRY_BYTES, NodeId, StoreFormat,
+};
 
 pub use crate::storage::wal::extent::LogExtent;
 pub(super) use crate::storage::wal::replay::{ReplayedLog, replay};
@@ -79,19 +91,23 @@ const _: () = assert!(MAX_BLOCK_BYTES as u64 + BLOCK_BYTES as u64 <= SEGMENT_BYT
 const _: () = assert!(block::HEADER_BYTES + MAX_ENTRY_BYTES <= MAX_BLOCK_BYTES);
 const _: () = assert!(block::HEADER_BYTES + ALIGN_BYTES <= LOG_HEADER_BYTES);
 
-/// Tracks the segments of the log, and produces the disk operations that append to it and truncate it.
+/// Tracks the segments of the log, and produces the disk operations that append to it and truncate
+/// it.
 #[derive(Debug)]
 pub(super) struct WriteAheadLog {
     node: NodeId,
-    /// The header of the last segment. New segments get the same version, but at least [`PACKED_VERSION`].
+    /// The header of the last segment. New segments get the same version, but at least
+    /// [`PACKED_VERSION`].
     header: SegmentHeader,
     /// The length of new segments.
     segment_bytes: u64,
-    /// The segments, oldest first, with consecutive ids; never empty. Blocks are appended to the last one.
+    /// The segments, oldest first, with consecutive ids; never empty. Blocks are appended to the
+    /// last one.
     segments: VecDeque<LogSegment>,
     /// The offset of the next block in the last segment, a multiple of [`ALIGN_BYTES`].
     tail_bytes: u64,
-    /// The bytes of the last, partly filled 4 KiB page of the log. The next append writes them again, because writes consist of whole pages.
+    /// The bytes of the last, partly filled 4 KiB page of the log. The next append writes them
+    /// again, because writes consist of whole pages.
     partial_page: Bytes,
     /// The sequence number of the next block.
     next_sequence: u64,
@@ -128,7 +144,8 @@ impl LastBlock {
         LastBlock { sequence: 0, segment: SegmentId(0), index: Index(0) };
 }
 
-/// The pool of spare files: preallocated or recycled files that can become log segments without allocating disk space.
+/// The pool of spare files: preallocated or recycled files that can become log segments without
+/// allocating disk space.
 #[derive(Debug)]
 struct SparePool {
     /// The numbers in the file names of the spares that are ready for use.
@@ -205,7 +222,8 @@ impl WriteAheadLog {
         self.segments.len()
     }
 
-    /// Returns the store format that a release must support to read this log, if the log has ever contained an upgrade beyond format 3.
+    /// Returns the store format that a release must support to read this log, if the log has ever
+    /// contained an upgrade beyond format 3.
     pub(super) fn format(&self) -> Option<StoreFormat> {
         self.header.format()
     }
@@ -214,7 +232,8 @@ impl WriteAheadLog {
     pub(super) fn append(&mut self, entries: &[Entry], ops: &mut Vec<DiskOp>) {
         self.check_append(entries);
 
-        // Raise the segment's version before writing an upgrade entry, so that older releases reject the log.
+        // Raise the segment's version before writing an upgrade entry, so that older releases
+        // reject the log.
         if self.header.version < WAL_VERSION
             && let Some(format) = entries.iter().filter_map(Entry::upgrade).max()
             && version_for(format) > self.header.version.max(PACKED_VERSION)
@@ -238,8 +257,13 @@ impl WriteAheadLog {
             let last = now[fitting_count - 1].index();
             self.write_block(first, block::encode_entries(position, self.next_sequence, now), ops);
 
-            let block =
-                LogExtent { position, version: PACKED_VERSION, end_bytes: self.tail_bytes, first, last };
+            let block = LogExtent {
+                position,
+                version: PACKED_VERSION,
+                end_bytes: self.tail_bytes,
+                first,
+                last,
+            };
             self.extents.push(block, self.segment_bytes);
             self.last = last;
             rest = later;
@@ -255,13 +279,18 @@ impl WriteAheadLog {
         self.write_block(base.next(), vec![block], ops);
         self.last = base;
         self.extents = ExtentIndex::default();
-        debug_assert!(self.active().first.is_some(), "the restart block is in the segment that stays");
+        debug_assert!(
+            self.active().first.is_some(),
+            "the restart block is in the segment that stays"
+        );
         self.retire(self.segments.len() - 1, ops);
     }
 
     /// Retires the segments that hold only entries before `first_retained`.
     pub(super) fn truncate_before(&mut self, first_retained: Index, ops: &mut Vec<DiskOp>) {
-        // Keep the newest segment that starts at or before `first_retained`, and all later ones. The segments before it are not needed, because its first block replaces any of their entries from that index on.
+        // Keep the newest segment that starts at or before `first_retained`, and all later ones.
+        // The segments before it are not needed, because its first block replaces any of their
+        // entries from that index on.
         let first_needed = self
             .segments
             .iter()
@@ -269,12 +298,14 @@ impl WriteAheadLog {
         self.retire(first_needed.unwrap_or(0), ops);
     }
 
-    /// Returns the extent that starts with the entry at `first`, or `None` if the log does not contain that entry.
+    /// Returns the extent that starts with the entry at `first`, or `None` if the log does not
+    /// contain that entry.
     pub(super) fn find(&self, first: Index) -> Option<LogExtent> {
         self.extents.find(first)
     }
 
-    /// Lets the pool keep enough retired segments for `log_bytes` of log. Reusing them matters, because creating a segment writes as many bytes as filling it.
+    /// Lets the pool keep enough retired segments for `log_bytes` of log. Reusing them matters,
+    /// because creating a segment writes as many bytes as filling it.
     pub(super) fn set_spare_budget(&mut self, log_bytes: u64) {
         self.spares.limit = MIN_SPARES.max(log_bytes.div_ceil(self.segment_bytes) as usize + 1);
     }
@@ -285,7 +316,8 @@ impl WriteAheadLog {
         excess.map(|number| DiskOp::Remove { file: FileName::Spare(number) }).collect()
     }
 
-    /// Returns how many of `entries` fit into the last segment and the spare segments, without creating a file.
+    /// Returns how many of `entries` fit into the last segment and the spare segments, without
+    /// creating a file.
     pub(super) fn count_fitting(&self, entries: &[Entry]) -> usize {
         let mut free_bytes = self.free_bytes();
         let mut spares = self.spares.ready.len();
@@ -293,7 +325,8 @@ impl WriteAheadLog {
 
         while fitting_count < entries.len() {
             let max_bytes = free_bytes.min(MAX_BLOCK_BYTES as u64) as usize;
-            let block = &entries[fitting_count..][..block::count_fitting(&entries[fitting_count..], max_bytes)];
+            let block = &entries[fitting_count..]
+                [..block::count_fitting(&entries[fitting_count..], max_bytes)];
             if block.is_empty() {
                 let Some(left) = spares.checked_sub(1) else { break };
                 spares = left;
@@ -308,7 +341,9 @@ impl WriteAheadLog {
         fitting_count
     }
 
-    /// Returns how many [log bytes](Entry::log_bytes) of entries are sure to fit without creating a file, whatever the entries' sizes. It counts at most one spare segment, because the others may be deleted to free disk space.
+    /// Returns how many [log bytes](Entry::log_bytes) of entries are sure to fit without creating a
+    /// file, whatever the entries' sizes. It counts at most one spare segment, because the others
+    /// may be deleted to free disk space.
     pub(super) fn allocated_bytes(&self) -> u64 {
         if self.spares.ready.is_empty() {
             self.free_bytes()
@@ -333,7 +368,8 @@ impl WriteAheadLog {
         }
     }
 
-    /// Returns the operations that create a spare segment, if the log will soon need one and none exists or is being created.
+    /// Returns the operations that create a spare segment, if the log will soon need one and none
+    /// exists or is being created.
     pub(super) fn prepare_spare(&mut self) -> Option<Vec<DiskOp>> {
         let is_needed_soon = self.tail_bytes >= self.active().file_bytes / 4
             || self.max_next_block_bytes() < block::HEADER_BYTES + self.largest_record_bytes()
@@ -347,14 +383,16 @@ impl WriteAheadLog {
         Some(vec![DiskOp::Create { file, len_bytes: self.segment_bytes }, DiskOp::Sync { file }])
     }
 
-    /// Records that the spare of the last [`prepare_spare`](WriteAheadLog::prepare_spare) was created.
+    /// Records that the spare of the last [`prepare_spare`](WriteAheadLog::prepare_spare) was
+    /// created.
     pub(super) fn spare_ready(&mut self) {
         let number = self.spares.preparing.take().expect("a spare was being prepared");
         self.spares.ready.push(number);
         self.spares.is_disk_full = false;
     }
 
-    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the creation.
+    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the
+    /// creation.
     pub(super) fn spare_failed_disk_full(&mut self) {
         self.spares.is_disk_full = true;
     }
@@ -399,7 +437,8 @@ impl WriteAheadLog {
         BlockPosition { node: self.node, segment: self.active().id, offset: self.tail_bytes }
     }
 
-    /// Adds the durable write of an encoded block to `ops`. `first` is the index of the first entry that the block holds or, for a restart block, that will follow it.
+    /// Adds the durable write of an encoded block to `ops`. `first` is the index of the first entry
+    /// that the block holds or, for a restart block, that will follow it.
     fn write_block(&mut self, first: Index, block: Vec<Bytes>, ops: &mut Vec<DiskOp>) {
         debug_assert!(self.tail_bytes.is_multiple_of(ALIGN_BYTES as u64), "blocks are aligned");
         debug_assert_eq!(
@@ -408,7 +447,8 @@ impl WriteAheadLog {
             "the partly filled page is in memory"
         );
 
-        // The write starts at a page boundary, so it repeats the bytes that the last page already has.
+        // The write starts at a page boundary, so it repeats the bytes that the last page already
+        // has.
         let active = self.segments.back_mut().expect("a log has a segment");
         let kept_bytes = self.partial_page.len();
         let offset = self.tail_bytes - kept_bytes as u64;
@@ -488,7 +528,8 @@ impl WriteAheadLog {
         self.corrupt_segment.take_if(|corrupt_segment| *corrupt_segment < self.segments[0].id);
 
         if count > 0 {
-            // Make the renames durable before a spare is overwritten. Otherwise a crash could bring back the old segment name with new content.
+            // Make the renames durable before a spare is overwritten. Otherwise a crash could bring
+            // back the old segment name with new content.
             ops.push(DiskOp::SyncDir);
         }
     }
@@ -496,7 +537,13 @@ impl WriteAheadLog {
 
 impl SparePool {
     fn new(next_number: u64) -> SparePool {
-        SparePool { ready: Vec::new(), limit: MIN_SPARES, preparing: None, is_disk_full: false, next_number }
+        SparePool {
+            ready: Vec::new(),
+            limit: MIN_SPARES,
+            preparing: None,
+            is_disk_full: false,
+            next_number,
+        }
     }
 
     fn take_number(&mut self) -> u64 {
@@ -506,7 +553,8 @@ impl SparePool {
         number
     }
 
-    /// Renames a retired segment to a spare, or deletes it if it is not reusable or the pool is full.
+    /// Renames a retired segment to a spare, or deletes it if it is not reusable or the pool is
+    /// full.
     fn retire(&mut self, from: FileName, reusable: bool, ops: &mut Vec<DiskOp>) {
         if reusable && self.ready.len() < self.limit {
             let number = self.take_number();

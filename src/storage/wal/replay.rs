@@ -1,8 +1,15 @@
 //! Reads the log at startup, and distinguishes blocks that a crash has torn from corrupt ones.
 //!
-//! An append makes each block durable before it begins the next, and all blocks of a segment are durable before the next segment gets its name. A crash can therefore tear a block only if nothing durable follows it. Such a block was never acknowledged, and replay ends there. Any other unreadable block was acknowledged and corrupted later. Recovery never truncates the log at such a block, but stops with an error that names its offset.
+//! An append makes each block durable before it begins the next, and all blocks of a segment are
+//! durable before the next segment gets its name. A crash can therefore tear a block only if
+//! nothing durable follows it. Such a block was never acknowledged, and replay ends there. Any
+//! other unreadable block was acknowledged and corrupted later. Recovery never truncates the log at
+//! such a block, but stops with an error that names its offset.
 //!
-//! At each offset where a block may begin, replay finds a *valid* block, a *broken* one (its header is valid, its records are not), or *none* (no valid header). The decision depends on the block's sequence number and on what follows. The header of a later segment says how many blocks precede it. A segment is *complete* when all of its blocks were found.
+//! At each offset where a block may begin, replay finds a *valid* block, a *broken* one (its header
+//! is valid, its records are not), or *none* (no valid header). The decision depends on the block's
+//! sequence number and on what follows. The header of a later segment says how many blocks precede
+//! it. A segment is *complete* when all of its blocks were found.
 //!
 //! ```text
 //!                     | last segment,      | last segment,     | later segment,  | later segment,
@@ -16,23 +23,27 @@
 //!  none               | end of log         | lost block        | end of segment  | lost block
 //! ```
 //!
-//! The search for a header "after it" begins right after the start of a broken block, not at the end that its header states. A valid header within that range means that shorter blocks were written over a torn block, and that the disk then lost the write of the first of them.
+//! The search for a header "after it" begins right after the start of a broken block, not at the
+//! end that its header states. A valid header within that range means that shorter blocks were
+//! written over a torn block, and that the disk then lost the write of the first of them.
 //!
-//! A broken block at the end of a complete segment was torn by a crash, and the next append did not fit into the remaining space.
+//! A broken block at the end of a complete segment was torn by a crash, and the next append did not
+//! fit into the remaining space.
 //!
-//! The log alone cannot reveal corruption that extends to its end, or the loss of its newest segment. Recovery detects these with the [end mark](crate::storage::end_mark).
+//! The log alone cannot reveal corruption that extends to its end, or the loss of its newest
+//! segment. Recovery detects these with the [end mark](crate::storage::end_mark).
 
 use bytes::Bytes;
 
-use super::block::{ALIGN_BYTES, BlockHeader, BlockContent, BlockPosition};
-use super::segment::{SegmentHeaderError, SegmentHeader};
+use super::block::{ALIGN_BYTES, BlockContent, BlockHeader, BlockPosition};
+use super::segment::{SegmentHeader, SegmentHeaderError};
 use super::{
-    LogExtent, ExtentIndex, MAX_SEGMENT_BYTES, LogSegment, SegmentId, SparePool, WriteAheadLog, check_segment_bytes,
-    first_version,
+    ExtentIndex, LogExtent, LogSegment, MAX_SEGMENT_BYTES, SegmentId, SparePool, WriteAheadLog,
+    check_segment_bytes, first_version,
 };
-use crate::storage::op::{BLOCK_BYTES, DiskReader, DiskOp, FileName};
+use crate::storage::op::{BLOCK_BYTES, DiskOp, DiskReader, FileName};
 use crate::storage::recovery::{CorruptionKind, RecoveryError};
-use crate::types::{Entry, StoreFormat, Index, NodeId, StoredLogSummary};
+use crate::types::{Entry, Index, NodeId, StoreFormat, StoredLogSummary};
 
 /// The result of reading the log at startup.
 pub(in crate::storage) struct ReplayedLog {
@@ -45,7 +56,8 @@ pub(in crate::storage) struct ReplayedLog {
     pub(in crate::storage) torn: Option<(FileName, u64)>,
     /// The layout version of the newest segment, before the repairs have run.
     pub(in crate::storage) version: u32,
-    /// The operations that make the replayed log durable and remove leftover files. They must run before any other log operation.
+    /// The operations that make the replayed log durable and remove leftover files. They must run
+    /// before any other log operation.
     pub(in crate::storage) repairs: Vec<DiskOp>,
 }
 
@@ -61,7 +73,8 @@ pub(in crate::storage) fn replay(
 
     // The log may be larger than memory, so hold only two segments at a time.
     let mut image = SegmentImage::read(disk, node, ids[0])?;
-    let mut reader = WalReader { next_sequence: image.header.first_sequence, ..WalReader::default() };
+    let mut reader =
+        WalReader { next_sequence: image.header.first_sequence, ..WalReader::default() };
     for id in &ids[1..] {
         let next = SegmentImage::read(disk, node, *id)?;
         reader.read_segment(&image, Some(next.header.first_sequence))?;
@@ -71,7 +84,8 @@ pub(in crate::storage) fn replay(
 
     let first = &reader.segments[0];
     if reader.base.is_none() && first.id != SegmentId(1) {
-        // The log has no block, and does not start at segment 1. A segment is retired only once a later one has a block, so the previous segment must have been lost.
+        // The log has no block, and does not start at segment 1. A segment is retired only once a
+        // later one has a block, so the previous segment must have been lost.
         let file = FileName::Segment(SegmentId(first.id.0 - 1));
         return Err(RecoveryError::Missing { file });
     }
@@ -80,7 +94,8 @@ pub(in crate::storage) fn replay(
     let active = ids.last().expect("there is a living segment");
     let tail = reader.position as usize;
     let partial_page = &image.bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
-    // Sync the last segment: a block that a killed process wrote may have been read from the page cache, and not be durable.
+    // Sync the last segment: a block that a killed process wrote may have been read from the page
+    // cache, and not be durable.
     repairs.push(DiskOp::Sync { file: FileName::Segment(*active) });
 
     let last = reader.last();
@@ -108,9 +123,12 @@ pub(in crate::storage) fn replay(
     Ok(ReplayedLog { wal, base, entries, torn, version, repairs })
 }
 
-/// Returns the ids of the log's segments in order, and the ids of leftover segments that were being retired.
+/// Returns the ids of the log's segments in order, and the ids of leftover segments that were being
+/// retired.
 ///
-/// Segments are retired from the front, but a crash may persist any subset of those renames. The log therefore consists of the newest segment and those before it, back to the first gap in the ids.
+/// Segments are retired from the front, but a crash may persist any subset of those renames. The
+/// log therefore consists of the newest segment and those before it, back to the first gap in the
+/// ids.
 fn live_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>), RecoveryError> {
     let mut ids: Vec<SegmentId> = files
         .iter()
@@ -125,7 +143,8 @@ fn live_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>),
     Ok((live, ids))
 }
 
-/// Builds the pool of spare files, and adds the leftover segments to it. Also returns the operations that delete unusable files and sync the directory.
+/// Builds the pool of spare files, and adds the leftover segments to it. Also returns the
+/// operations that delete unusable files and sync the directory.
 fn recover_spares(
     disk: &impl DiskReader,
     segment_bytes: u64,
@@ -150,7 +169,8 @@ fn recover_spares(
     let mut spares = SparePool::new(next);
     let mut ops = Vec::new();
 
-    // Check each spare now. Its first write may be weeks away, and if the spares were unwritable on all members, they would all fail at the same entry.
+    // Check each spare now. Its first write may be weeks away, and if the spares were unwritable on
+    // all members, they would all fail at the same entry.
     let is_usable =
         |file| disk.is_writable(file) && disk.len_bytes(file).is_ok_and(|len| len == segment_bytes);
     for number in numbers() {
@@ -176,7 +196,11 @@ pub(super) struct SegmentImage {
 }
 
 impl SegmentImage {
-    fn read(disk: &impl DiskReader, node: NodeId, id: SegmentId) -> Result<SegmentImage, RecoveryError> {
+    fn read(
+        disk: &impl DiskReader,
+        node: NodeId,
+        id: SegmentId,
+    ) -> Result<SegmentImage, RecoveryError> {
         let file = FileName::Segment(id);
         let corrupt = |corruption| RecoveryError::Corrupt { file, offset: 0, corruption };
         let read_error = |source| RecoveryError::Read { file, source };
@@ -208,7 +232,11 @@ impl SegmentImage {
     }
 
     pub(super) fn block(&self, offset: u64) -> Option<BlockHeader> {
-        decode_header(self.header.version, self.position_at(offset), self.bytes.get(offset as usize..)?)
+        decode_header(
+            self.header.version,
+            self.position_at(offset),
+            self.bytes.get(offset as usize..)?,
+        )
     }
 
     /// Rounds `offset` up to the next offset at which a block may begin.
@@ -224,7 +252,11 @@ impl SegmentImage {
 }
 
 /// Decodes the header of a block at the start of `bytes`, in a segment of this version.
-pub(super) fn decode_header(version: u32, position: BlockPosition, bytes: &[u8]) -> Option<BlockHeader> {
+pub(super) fn decode_header(
+    version: u32,
+    position: BlockPosition,
+    bytes: &[u8],
+) -> Option<BlockHeader> {
     match version {
         first_version::VERSION => first_version::decode(position, bytes),
         _ => BlockHeader::decode(position, bytes),
@@ -237,7 +269,8 @@ pub(super) fn align(version: u32, offset: u64) -> u64 {
     offset.next_multiple_of(if is_packed { ALIGN_BYTES } else { BLOCK_BYTES } as u64)
 }
 
-/// The state of the block at an offset: valid, a valid header with invalid records, or no valid header.
+/// The state of the block at an offset: valid, a valid header with invalid records, or no valid
+/// header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BlockValidity {
     Valid,
@@ -245,7 +278,8 @@ enum BlockValidity {
     Absent,
 }
 
-/// The durable data that is known to follow an offset: nothing, another block in the same segment, or a later segment.
+/// The durable data that is known to follow an offset: nothing, another block in the same segment,
+/// or a later segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FollowingData {
     Nothing,
@@ -261,20 +295,29 @@ enum ReplayDecision {
     Corrupt(CorruptionKind),
 }
 
-/// Decides how replay continues at a block, by the table in the module docs. An invalid block counts as torn only if nothing durable follows it.
+/// Decides how replay continues at a block, by the table in the module docs. An invalid block
+/// counts as torn only if nothing durable follows it.
 fn decide(validity: BlockValidity, in_order: bool, follows: FollowingData) -> ReplayDecision {
     use FollowingData::{Block, Nothing, Segment};
     match (validity, in_order, follows) {
-        (BlockValidity::Valid | BlockValidity::Broken, false, _) => ReplayDecision::Corrupt(CorruptionKind::OutOfOrder),
-        (BlockValidity::Valid, true, Nothing | Block | Segment { complete: false }) => ReplayDecision::Replay,
-        (BlockValidity::Valid, true, Segment { complete: true }) => ReplayDecision::Corrupt(CorruptionKind::ExcessBlock),
+        (BlockValidity::Valid | BlockValidity::Broken, false, _) => {
+            ReplayDecision::Corrupt(CorruptionKind::OutOfOrder)
+        }
+        (BlockValidity::Valid, true, Nothing | Block | Segment { complete: false }) => {
+            ReplayDecision::Replay
+        }
+        (BlockValidity::Valid, true, Segment { complete: true }) => {
+            ReplayDecision::Corrupt(CorruptionKind::ExcessBlock)
+        }
         (BlockValidity::Broken, true, Nothing) => ReplayDecision::Torn,
         (BlockValidity::Broken, true, Segment { complete: true }) => ReplayDecision::End,
         (BlockValidity::Broken, true, Block | Segment { complete: false }) => {
             ReplayDecision::Corrupt(CorruptionKind::Block)
         }
         (BlockValidity::Absent, _, Nothing | Segment { complete: true }) => ReplayDecision::End,
-        (BlockValidity::Absent, _, Block | Segment { complete: false }) => ReplayDecision::Corrupt(CorruptionKind::MissingBlock),
+        (BlockValidity::Absent, _, Block | Segment { complete: false }) => {
+            ReplayDecision::Corrupt(CorruptionKind::MissingBlock)
+        }
     }
 }
 
@@ -329,7 +372,8 @@ impl WalReader {
                     {
                         return Err(RecoveryError::Format { file, format });
                     }
-                    self.replay(image, block, content).map_err(|corruption| corrupt(offset, corruption))?;
+                    self.replay(image, block, content)
+                        .map_err(|corruption| corrupt(offset, corruption))?;
                 }
                 ReplayDecision::End => return Ok(()),
                 ReplayDecision::Torn => {
@@ -356,11 +400,14 @@ impl WalReader {
         };
         let in_order = block.is_none_or(|block| block.sequence == self.next_sequence);
 
-        // Search for later blocks from the start of a broken block, not from its end. Shorter blocks may have overwritten it, and if the drive lost the first of those writes, the long block's header shows up again.
+        // Search for later blocks from the start of a broken block, not from its end. Shorter
+        // blocks may have overwritten it, and if the drive lost the first of those writes, the long
+        // block's header shows up again.
         let next_offset = self.position + ALIGN_BYTES as u64;
         let follows = match ends_before {
             Some(sequence) => FollowingData::Segment { complete: sequence == self.next_sequence },
-            // After a valid block there is no need to search: the following blocks are checked when replay reaches them.
+            // After a valid block there is no need to search: the following blocks are checked when
+            // replay reaches them.
             None if is_valid => FollowingData::Nothing,
             None if image.has_block_from(next_offset) => FollowingData::Block,
             None => FollowingData::Nothing,
@@ -413,7 +460,7 @@ mod tests {
 
     #[test]
     fn each_case_is_decided_as_in_the_table() {
-        use CorruptionKind::{Block, MissingBlock, OutOfOrder, ExcessBlock};
+        use CorruptionKind::{Block, ExcessBlock, MissingBlock, OutOfOrder};
         use ReplayDecision::{Corrupt, End, Replay, Torn};
         let columns = [
             FollowingData::Nothing,
@@ -427,7 +474,11 @@ mod tests {
             (BlockValidity::Broken, true, [Torn, Corrupt(Block), End, Corrupt(Block)]),
             (BlockValidity::Broken, false, [Corrupt(OutOfOrder); 4]),
             (BlockValidity::Absent, true, [End, Corrupt(MissingBlock), End, Corrupt(MissingBlock)]),
-            (BlockValidity::Absent, false, [End, Corrupt(MissingBlock), End, Corrupt(MissingBlock)]),
+            (
+                BlockValidity::Absent,
+                false,
+                [End, Corrupt(MissingBlock), End, Corrupt(MissingBlock)],
+            ),
         ];
         for (validity, in_order, expected) in rows {
             for (follows, expected) in columns.into_iter().zip(expected) {
@@ -457,7 +508,8 @@ mod tests {
         };
         let mut bytes = vec![0; header.file_bytes as usize];
         for (offset, sequence) in [(BLOCK_BYTES, 1), (BLOCK_BYTES + HEADER_BYTES, sequence)] {
-            let place = BlockPosition { node: header.node, segment: header.id, offset: offset as u64 };
+            let place =
+                BlockPosition { node: header.node, segment: header.id, offset: offset as u64 };
             let block = encode_restart(place, sequence, Index(0));
             bytes[offset..offset + block.len()].copy_from_slice(&block);
         }

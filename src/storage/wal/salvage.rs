@@ -1,6 +1,8 @@
 //! Finds the intact blocks of a corrupt log.
 //!
-//! Normal replay stops at the first corruption. Salvage instead tries every offset of every segment, which works because each block's checksum can be verified on its own. A gap in the sequence numbers reveals a lost block.
+//! Normal replay stops at the first corruption. Salvage instead tries every offset of every
+//! segment, which works because each block's checksum can be verified on its own. A gap in the
+//! sequence numbers reveals a lost block.
 
 use super::block::BlockContent;
 use super::replay::SegmentImage;
@@ -10,7 +12,8 @@ use crate::storage::op::{BLOCK_BYTES, DiskReader, FileName};
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{Entry, Index, NodeId};
 
-/// Returns the runs of consecutive intact entries, oldest first. A run ends at a lost block or a restart of the log. If `node` is `None`, the node id is taken from a segment's header.
+/// Returns the runs of consecutive intact entries, oldest first. A run ends at a lost block or a
+/// restart of the log. If `node` is `None`, the node id is taken from a segment's header.
 pub(in crate::storage) fn intact_runs(
     disk: &impl DiskReader,
     node: Option<NodeId>,
@@ -22,7 +25,8 @@ pub(in crate::storage) fn intact_runs(
     for file in files {
         let FileName::Segment(id) = *file else { continue };
         let bytes = read_or_zeros(disk, *file, 0, MAX_SEGMENT_BYTES as usize);
-        // The segment's header may be corrupt, so try each layout version. A block is valid in only one of them.
+        // The segment's header may be corrupt, so try each layout version. A block is valid in only
+        // one of them.
         for version in first_version::VERSION..=PACKED_VERSION {
             let file_bytes = bytes.len() as u64;
             let header = SegmentHeader { version, node, id, file_bytes, first_sequence: 0 };
@@ -38,7 +42,8 @@ pub(in crate::storage) fn named_node(disk: &impl DiskReader, files: &[FileName])
     files.iter().find_map(|file| Some(header(*file)?.node))
 }
 
-/// Adds the intact blocks of one segment to `runs`. Skips blocks whose sequence number is not above `last_sequence`.
+/// Adds the intact blocks of one segment to `runs`. Skips blocks whose sequence number is not above
+/// `last_sequence`.
 fn scan(image: &SegmentImage, runs: &mut Vec<IntactRun>, last_sequence: &mut u64) {
     let mut offset = BLOCK_BYTES as u64;
     while offset < image.header.file_bytes {
@@ -69,7 +74,8 @@ fn scan(image: &SegmentImage, runs: &mut Vec<IntactRun>, last_sequence: &mut u64
     }
 }
 
-/// A sequence of consecutive log entries from intact blocks. `base` is the index before the first entry.
+/// A sequence of consecutive log entries from intact blocks. `base` is the index before the first
+/// entry.
 #[derive(Default)]
 pub(in crate::storage) struct IntactRun {
     pub(in crate::storage) base: Option<Index>,

@@ -4,7 +4,8 @@
 //!   the log continues in a new segment ──> a snapshot covers the older ones ──> they are removed
 //! ```
 //!
-//! Replay requires a block in the oldest segment. If no entry is appended to the new segment, a restart block is written there instead.
+//! Replay requires a block in the oldest segment. If no entry is appended to the new segment, a
+//! restart block is written there instead.
 
 use bytes::Bytes;
 
@@ -25,23 +26,28 @@ pub(in crate::storage) struct SegmentScan {
     end_bytes: u64,
     /// The offset of the first byte that has not been verified yet.
     pub(in crate::storage) offset: u64,
-    /// The segment's layout version and the expected sequence number of the next block. `None` until the header has been read.
+    /// The segment's layout version and the expected sequence number of the next block. `None`
+    /// until the header has been read.
     next: Option<(u32, u64)>,
-    /// The size of the block at `offset` if the last chunk ended within that block, and otherwise 0.
+    /// The size of the block at `offset` if the last chunk ended within that block, and
+    /// otherwise 0.
     block_bytes: usize,
 }
 
 impl SegmentScan {
-    /// Returns the offset and the size of the next read. The size is at most `chunk_bytes`, unless a single block is larger.
+    /// Returns the offset and the size of the next read. The size is at most `chunk_bytes`, unless
+    /// a single block is larger.
     pub(in crate::storage) fn next_read(&self, chunk_bytes: usize) -> (u64, usize) {
         match self.end_bytes.saturating_sub(self.offset) as usize {
-            // Finally, check the file's length: a read of two bytes at its last offset must return exactly one.
+            // Finally, check the file's length: a read of two bytes at its last offset must return
+            // exactly one.
             0 => (self.file_bytes - 1, 2),
             left_bytes => (self.offset, left_bytes.min(chunk_bytes.max(self.block_bytes))),
         }
     }
 
-    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more follow, and `None` if it is corrupt.
+    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more
+    /// follow, and `None` if it is corrupt.
     pub(in crate::storage) fn verify(&mut self, chunk: &Bytes) -> Option<bool> {
         let start = self.offset;
         if start >= self.end_bytes {
@@ -61,7 +67,9 @@ impl SegmentScan {
             let is_first = self.offset == start;
             let block = self.header_of(&rest);
 
-            // The chunk may end within this block, so read again from the block's start. If the chunk already started here and the block's size was known, another read cannot help, and the block is corrupt.
+            // The chunk may end within this block, so read again from the block's start. If the
+            // chunk already started here and the block's size was known, another read cannot help,
+            // and the block is corrupt.
             if block.is_none_or(|block| block.len_bytes() > rest.len()) {
                 let known_bytes = if is_first { self.block_bytes } else { 0 };
                 self.block_bytes = block.map_or(0, |block| block.len_bytes());
@@ -90,28 +98,33 @@ impl WriteAheadLog {
         (self.active().id, self.tail_bytes)
     }
 
-    /// Returns a scan for each segment, up to a position that [`end`](WriteAheadLog::end) has returned earlier.
+    /// Returns a scan for each segment, up to a position that [`end`](WriteAheadLog::end) has
+    /// returned earlier.
     pub(in crate::storage) fn scans(
         &self,
         (last, tail_bytes): (SegmentId, u64),
     ) -> impl Iterator<Item = SegmentScan> {
-        self.segments.iter().filter(move |segment| segment.id <= last).map(move |segment| SegmentScan {
-            node: self.node,
-            id: segment.id,
-            file_bytes: segment.file_bytes,
-            end_bytes: if segment.id == last { tail_bytes } else { segment.end_bytes },
-            offset: 0,
-            next: None,
-            block_bytes: 0,
+        self.segments.iter().filter(move |segment| segment.id <= last).map(move |segment| {
+            SegmentScan {
+                node: self.node,
+                id: segment.id,
+                file_bytes: segment.file_bytes,
+                end_bytes: if segment.id == last { tail_bytes } else { segment.end_bytes },
+                offset: 0,
+                next: None,
+                block_bytes: 0,
+            }
         })
     }
 
-    /// Returns whether the segment is still part of the log. Once it is retired, its file may be overwritten.
+    /// Returns whether the segment is still part of the log. Once it is retired, its file may be
+    /// overwritten.
     pub(in crate::storage) fn contains_segment(&self, id: SegmentId) -> bool {
         id >= self.segments[0].id
     }
 
-    /// Records corruption in a segment that is still [part of the log](WriteAheadLog::contains_segment).
+    /// Records corruption in a segment that is still [part of the
+    /// log](WriteAheadLog::contains_segment).
     pub(in crate::storage) fn record_corruption(&mut self, id: SegmentId) {
         debug_assert!(self.contains_segment(id), "the corrupt segment is part of the log");
         self.corrupt_segment = self.corrupt_segment.max(Some(id));
@@ -121,18 +134,21 @@ impl WriteAheadLog {
         self.corrupt_segment.is_some()
     }
 
-    /// Returns the index that a snapshot must reach before the corrupt segments can be removed. Returns `None` if there are none, or if the log has not yet moved on to a later segment.
+    /// Returns the index that a snapshot must reach before the corrupt segments can be removed.
+    /// Returns `None` if there are none, or if the log has not yet moved on to a later segment.
     pub(in crate::storage) fn last_index_to_snapshot(&self) -> Option<Index> {
         let corrupt = self.corrupt_segment.filter(|corrupt| *corrupt < self.active().id)?;
         let later = self.segments.iter().filter(|segment| segment.id > corrupt);
         Some(later.filter_map(|segment| segment.first).min().map_or(self.last, Index::prev))
     }
 
-    /// Adds the operations for the next step in removing the corrupt segments. `snapshot` is the index of the newest durable snapshot.
+    /// Adds the operations for the next step in removing the corrupt segments. `snapshot` is the
+    /// index of the newest durable snapshot.
     pub(in crate::storage) fn repair(&mut self, snapshot: Index, ops: &mut Vec<DiskOp>) {
         let Some(corrupt) = self.corrupt_segment else { return };
         if corrupt == self.active().id {
-            // Move on to a new segment only once a spare is ready. Creating a file here could block the log on a full disk.
+            // Move on to a new segment only once a spare is ready. Creating a file here could block
+            // the log on a full disk.
             if !self.spares.ready.is_empty() {
                 self.add_segment(corrupt.next(), ops);
             }

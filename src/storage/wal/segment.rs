@@ -8,21 +8,26 @@
 //!     u32      u32     u32      u32     u64       u64          u64           u64
 //! ```
 //!
-//! The checksum covers bytes 4 to 48. The header is durable before the file gets its segment's name, so an invalid header always means corruption rather than an interrupted write.
+//! The checksum covers bytes 4 to 48. The header is durable before the file gets its segment's
+//! name, so an invalid header always means corruption rather than an interrupted write.
 //!
-//! The header holds the sequence number of the first block rather than its first log index. If the server crashes between writing the header and the block, the next block has the same sequence number, but may start at another index.
+//! The header holds the sequence number of the first block rather than its first log index. If the
+//! server crashes between writing the header and the block, the next block has the same sequence
+//! number, but may start at another index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::first_version;
-use crate::types::{StoreFormat, NodeId};
+use crate::types::{NodeId, StoreFormat};
 
-/// The id of a log segment. Ids are consecutive and never reused, although files are recycled under new ids.
+/// The id of a log segment. Ids are consecutive and never reused, although files are recycled under
+/// new ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentId(pub u64);
 
 const MAGIC: u32 = 0x6773_6b6d; // "mksg"
-/// The segment version in which blocks are packed instead of aligned to 4 KiB. New segments get it until the log contains an upgrade beyond [`PACKED_FORMAT`].
+/// The segment version in which blocks are packed instead of aligned to 4 KiB. New segments get it
+/// until the log contains an upgrade beyond [`PACKED_FORMAT`].
 pub(super) const PACKED_VERSION: u32 = 2;
 /// The latest store format that a segment of [`PACKED_VERSION`] may contain.
 const PACKED_FORMAT: StoreFormat = StoreFormat(3);
@@ -40,7 +45,8 @@ pub(super) struct SegmentHeader {
     pub(super) id: SegmentId,
     /// The file's length in bytes.
     pub(super) file_bytes: u64,
-    /// The sequence number of the segment's first block. All earlier blocks are durable in other segments.
+    /// The sequence number of the segment's first block. All earlier blocks are durable in other
+    /// segments.
     pub(super) first_sequence: u64,
 }
 
@@ -59,13 +65,16 @@ impl SegmentId {
 
 /// Returns the segment version for a log that contains an upgrade to `format`.
 ///
-/// Each format beyond [`PACKED_FORMAT`] has its own version, although the layout is the same. A release rejects a log that contains an upgrade to an unknown format, even an uncommitted one. The version in the header lets the server's status report which releases can still open the log.
+/// Each format beyond [`PACKED_FORMAT`] has its own version, although the layout is the same. A
+/// release rejects a log that contains an upgrade to an unknown format, even an uncommitted one.
+/// The version in the header lets the server's status report which releases can still open the log.
 pub(super) const fn version_for(format: StoreFormat) -> u32 {
     PACKED_VERSION + format.0.saturating_sub(PACKED_FORMAT.0) as u32
 }
 
 impl SegmentHeader {
-    /// Returns the store format that a release must support to read this segment, if the version is above [`PACKED_VERSION`].
+    /// Returns the store format that a release must support to read this segment, if the version is
+    /// above [`PACKED_VERSION`].
     pub(super) fn format(&self) -> Option<StoreFormat> {
         let formats_beyond = self.version.saturating_sub(PACKED_VERSION) as u8;
         (formats_beyond > 0).then_some(StoreFormat(PACKED_FORMAT.0 + formats_beyond))
@@ -106,10 +115,13 @@ impl SegmentHeader {
     }
 }
 
-/// Returns the version of the segment whose first bytes are `prefix`, or `None` if its header is corrupt.
+/// Returns the version of the segment whose first bytes are `prefix`, or `None` if its header is
+/// corrupt.
 pub(in crate::storage) fn version_of(prefix: &[u8]) -> Option<u32> {
     match SegmentHeader::decode(prefix) {
-        Ok(SegmentHeader { version, .. }) | Err(SegmentHeaderError::Version(version)) => Some(version),
+        Ok(SegmentHeader { version, .. }) | Err(SegmentHeaderError::Version(version)) => {
+            Some(version)
+        }
         Err(SegmentHeaderError::Corrupt) => None,
     }
 }
@@ -138,7 +150,11 @@ mod tests {
         for bit in 0..HEADER_BYTES * 8 {
             let mut bytes = HEADER.encode().to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentHeader::decode(&bytes), Err(SegmentHeaderError::Corrupt), "bit {bit}");
+            assert_eq!(
+                SegmentHeader::decode(&bytes),
+                Err(SegmentHeaderError::Corrupt),
+                "bit {bit}"
+            );
         }
     }
 

@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 
-use super::{AuthStore, AuthError, ROOT, check_name, has_role, role_bytes, user_bytes};
+use super::{AuthError, AuthStore, ROOT, check_name, has_role, role_bytes, user_bytes};
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
-use crate::types::{AuthChange, MAX_KEY_BYTES, UserNameHash, AuthRole, AuthUser};
+use crate::types::{AuthChange, AuthRole, AuthUser, MAX_KEY_BYTES, UserNameHash};
 
-/// Validates a change to users or roles before it is proposed. The length limits ensure that a valid change fits into a log command.
+/// Validates a change to users or roles before it is proposed. The length limits ensure that a
+/// valid change fits into a log command.
 ///
 /// # Errors
 /// When a name or a permission is invalid.
@@ -43,7 +44,8 @@ pub fn check_change(change: &AuthChange) -> Result<(), AuthError> {
 }
 
 impl AuthStore {
-    /// Applies a change to users or roles. Returns the number of users and permissions visited, which the caller charges to the work meter.
+    /// Applies a change to users or roles. Returns the number of users and permissions visited,
+    /// which the caller charges to the work meter.
     pub(in crate::store) fn apply(&mut self, change: AuthChange) -> Result<usize, AuthError> {
         // Validate again: a faulty peer may have logged the change without checking it.
         check_change(&change)?;
@@ -73,7 +75,9 @@ impl AuthStore {
             AuthChange::AddUser(user) if self.user(&user.name).is_some() => {
                 return Err(AuthError::UserExists);
             }
-            AuthChange::AddUser(user) => self.set_user(AuthUser { id: new_version, roles: Vec::new(), ..user })?,
+            AuthChange::AddUser(user) => {
+                self.set_user(AuthUser { id: new_version, roles: Vec::new(), ..user })?
+            }
             AuthChange::DeleteUser(name) => self.delete_user(&name)?,
             AuthChange::SetPassword(AuthUser { name, password, .. }) => {
                 let user = self.cloned_user(&name)?;
@@ -89,7 +93,9 @@ impl AuthStore {
             AuthChange::AddRole(name) if self.role(&name).is_some() => {
                 return Err(AuthError::RoleExists);
             }
-            AuthChange::AddRole(name) => self.set_role(AuthRole { name, permissions: Vec::new() })?,
+            AuthChange::AddRole(name) => {
+                self.set_role(AuthRole { name, permissions: Vec::new() })?
+            }
             AuthChange::DeleteRole(name) => visits += self.delete_role(&name)?,
             AuthChange::GrantPermission(grant) => {
                 let granted = grant.perm.unwrap_or_default();
@@ -112,7 +118,8 @@ impl AuthStore {
         self.user(name).cloned().ok_or(AuthError::UserNotFound)
     }
 
-    /// Rejects the removal of the user or role `root` while access control is on, because that would leave no administrator.
+    /// Rejects the removal of the user or role `root` while access control is on, because that
+    /// would leave no administrator.
     fn check_not_root(&self, name: &str) -> Result<(), AuthError> {
         if self.is_enabled() && name == ROOT {
             Err(AuthError::InvalidAuthManagement)
@@ -127,7 +134,8 @@ impl AuthStore {
         self.account_change(user_bytes(&user.ok_or(AuthError::UserNotFound)?), 0)
     }
 
-    /// Grants `role` to the user `name`. Returns false if the user already has the role. The role `root` is built in, so it can be granted without being added first.
+    /// Grants `role` to the user `name`. Returns false if the user already has the role. The role
+    /// `root` is built in, so it can be granted without being added first.
     fn grant_role(&mut self, name: &str, role: String) -> Result<bool, AuthError> {
         let mut user = self.cloned_user(name)?;
         if role != ROOT && self.role(&role).is_none() {
@@ -163,7 +171,8 @@ impl AuthStore {
         self.account_change(freed_bytes, 0).map(|()| self.users.len())
     }
 
-    /// Sets the permission of `role` for exactly this range, or revokes it if `granted` is `None`. Returns the number of permissions visited.
+    /// Sets the permission of `role` for exactly this range, or revokes it if `granted` is `None`.
+    /// Returns the number of permissions visited.
     fn set_permission(
         &mut self,
         role: &str,

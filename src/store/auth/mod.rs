@@ -4,7 +4,10 @@
 //!   user name ──> user id ──> user ──> roles ──> merged key ranges, for reads and for writes
 //! ```
 //!
-//! This state is replicated through the log like the keys, but changing it does not advance the store's revision. Each write in the log names its user, and every member checks the permission again when it applies the write. A write that is logged after the revocation of its permission is therefore rejected.
+//! This state is replicated through the log like the keys, but changing it does not advance the
+//! store's revision. Each write in the log names its user, and every member checks the permission
+//! again when it applies the write. A write that is logged after the revocation of its permission
+//! is therefore rejected.
 
 mod change;
 mod permissions;
@@ -20,22 +23,25 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use change::check_change;
-pub use permissions::{DeniedAccess, ReadableKeys, UserPermissions, KeyAccess};
+pub use permissions::{DeniedAccess, KeyAccess, ReadableKeys, UserPermissions};
 use permissions::{MergedRangeCache, PermittedRanges};
 
 use super::StateHash;
 use crate::proto::authpb;
-use crate::types::{AuthSnapshotPart, UserNameHash, AuthRole, AuthUser, UserId};
+use crate::types::{AuthRole, AuthSnapshotPart, AuthUser, UserId, UserNameHash};
 
-/// The name of the user that must exist while access control is on, and of the role that has all permissions.
+/// The name of the user that must exist while access control is on, and of the role that has all
+/// permissions.
 pub const ROOT: &str = "root";
 /// The longest name of a user or a role, in bytes.
 pub const MAX_NAME_BYTES: usize = 512;
 /// The maximum size of one user or role, so that it fits into one frame of a snapshot.
 const MAX_RECORD_BYTES: usize = 1 << 20;
-/// The maximum size of all users and roles together. It is bounded because starting a snapshot copies them all without yielding.
+/// The maximum size of all users and roles together. It is bounded because starting a snapshot
+/// copies them all without yielding.
 pub const MAX_AUTH_BYTES: usize = 32 << 20;
-/// The maximum number of roles per user. It is bounded because a permission check may visit all of the user's roles.
+/// The maximum number of roles per user. It is bounded because a permission check may visit all of
+/// the user's roles.
 pub const MAX_USER_ROLES: usize = 1024;
 /// The estimated memory overhead of a user or a role, excluding its strings.
 const RECORD_OVERHEAD_BYTES: usize = 256;
@@ -47,13 +53,15 @@ const PART_BYTES: usize = 256 << 10;
 /// The users and roles of a cluster.
 #[derive(Debug, Default)]
 pub struct AuthStore {
-    /// The global settings: the enabled flag, the counters and the token key. Its lists of users and roles are empty.
+    /// The global settings: the enabled flag, the counters and the token key. Its lists of users
+    /// and roles are empty.
     header: AuthSnapshotPart,
     users: BTreeMap<UserId, AuthUser>,
     ids: BTreeMap<UserNameHash, UserId>,
     roles: BTreeMap<String, IndexedRole>,
     memory_bytes: usize,
-    /// Caches the merged ranges of users with several roles. Every change to a user or a role clears it.
+    /// Caches the merged ranges of users with several roles. Every change to a user or a role
+    /// clears it.
     merged_ranges: RefCell<MergedRangeCache>,
 }
 
@@ -64,7 +72,8 @@ struct IndexedRole {
     ranges: [PermittedRanges; 2],
 }
 
-/// The reason why access control rejects a call. The messages match etcd's, because clients compare them.
+/// The reason why access control rejects a call. The messages match etcd's, because clients compare
+/// them.
 #[derive(
     Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumMessage, strum::VariantArray,
 )]
@@ -115,7 +124,8 @@ pub enum AuthError {
     /// The role has no such permission. A permission is named by its exact range.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// The range of a permission is empty, or the change would remove root or its role while access control is on.
+    /// The range of a permission is empty, or the change would remove root or its role while access
+    /// control is on.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthManagement,
     /// The name of a user or a role is too long.
@@ -142,7 +152,8 @@ pub enum AuthError {
 }
 
 impl AuthError {
-    /// Returns whether the caller lacks valid credentials or a permission, as opposed to having sent an invalid request.
+    /// Returns whether the caller lacks valid credentials or a permission, as opposed to having
+    /// sent an invalid request.
     #[must_use]
     pub fn is_access_denied(self) -> bool {
         matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
@@ -185,14 +196,16 @@ impl AuthStore {
             auth.check_root_user().map_err(|error| format!("auth is on, but {error}"))?;
         }
 
-        // Snapshots omit a state with version 0. Count a change if etcd had any, even without users.
+        // Snapshots omit a state with version 0. Count a change if etcd had any, even without
+        // users.
         auth.header.version += u64::from(revision > 1 || !auth.roles.is_empty());
         auth.header.is_enabled = is_enabled;
         auth.header.revision = revision;
         Ok(auth)
     }
 
-    /// Splits the users and roles into parts for a snapshot. Returns no parts if they were never changed.
+    /// Splits the users and roles into parts for a snapshot. Returns no parts if they were never
+    /// changed.
     #[must_use]
     pub fn snapshot_parts(&self) -> Vec<AuthSnapshotPart> {
         if self.header.version == 0 {
@@ -237,7 +250,8 @@ impl AuthStore {
         self.header.is_enabled
     }
 
-    /// Returns the auth revision as etcd counts it: it starts at 1, and `auth enable` does not raise it.
+    /// Returns the auth revision as etcd counts it: it starts at 1, and `auth enable` does not
+    /// raise it.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.header.revision.max(1)
@@ -258,7 +272,10 @@ impl AuthStore {
 
     /// Returns the first auth revision at which the user is known to have had its current password.
     ///
-    /// A user's id is the auth version at which its password was set. Since the token key was set, every change has raised both the version and the revision by one, so a version can be converted to a revision. The result is exact for passwords set after the key. For older passwords it is the revision of the key, and without a key it is the current revision.
+    /// A user's id is the auth version at which its password was set. Since the token key was set,
+    /// every change has raised both the version and the revision by one, so a version can be
+    /// converted to a revision. The result is exact for passwords set after the key. For older
+    /// passwords it is the revision of the key, and without a key it is the current revision.
     #[must_use]
     pub fn password_revision(&self, user: UserId) -> u64 {
         let since = self.token_key().map_or(self.version(), |(_, since)| since.max(user.0));
@@ -312,7 +329,9 @@ impl AuthStore {
         }
         let mut hash = digest::Context::new(&SHA256);
         let permissions = self.roles().flat_map(|role| &role.permissions);
-        permissions.for_each(|permission| hash.update(&[&permission.key[..], &permission.range_end].concat()));
+        permissions.for_each(|permission| {
+            hash.update(&[&permission.key[..], &permission.range_end].concat())
+        });
         let names = self.users().flat_map(|user| user.roles.iter().chain([&user.name]));
         names.for_each(|name| hash.update(name.as_bytes()));
         let content = u64::from_le_bytes(*hash.finish().as_ref().first_chunk().expect("32 bytes"));
@@ -349,12 +368,14 @@ impl AuthStore {
             return Err(AuthError::TooManyPermissions);
         }
         self.account_change(self.role(&role.name).map_or(0, role_bytes), role_bytes(&role))?;
-        let ranges = [KeyAccess::Read, KeyAccess::Write].map(|access| PermittedRanges::new(&role.permissions, access));
+        let ranges = [KeyAccess::Read, KeyAccess::Write]
+            .map(|access| PermittedRanges::new(&role.permissions, access));
         self.roles.insert(role.name.clone(), IndexedRole { role, ranges });
         Ok(())
     }
 
-    /// Accounts for a user or role whose size changes from `old_bytes` to `new_bytes`, and clears the cache of merged ranges. Fails if the total would exceed its limit.
+    /// Accounts for a user or role whose size changes from `old_bytes` to `new_bytes`, and clears
+    /// the cache of merged ranges. Fails if the total would exceed its limit.
     fn account_change(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), AuthError> {
         let bytes = (self.memory_bytes + new_bytes).saturating_sub(old_bytes);
         if bytes > MAX_AUTH_BYTES {
@@ -380,14 +401,20 @@ fn user_bytes(user: &AuthUser) -> usize {
 }
 
 fn role_bytes(role: &AuthRole) -> usize {
-    bytes_of_role(&role.name, role.permissions.iter().map(|permission| permission.key.len() + permission.range_end.len()))
+    bytes_of_role(
+        &role.name,
+        role.permissions.iter().map(|permission| permission.key.len() + permission.range_end.len()),
+    )
 }
 
 fn bytes_of_role(name: &str, range_bytes: impl Iterator<Item = usize>) -> usize {
-    RECORD_OVERHEAD_BYTES + name.len() + range_bytes.map(|bytes| ITEM_OVERHEAD_BYTES + bytes).sum::<usize>()
+    RECORD_OVERHEAD_BYTES
+        + name.len()
+        + range_bytes.map(|bytes| ITEM_OVERHEAD_BYTES + bytes).sum::<usize>()
 }
 
-/// Checks that a role would fit the size limit, before it is created. `range_bytes` yields the combined length of key and range end for each permission.
+/// Checks that a role would fit the size limit, before it is created. `range_bytes` yields the
+/// combined length of key and range end for each permission.
 ///
 /// # Errors
 /// When the permissions are too large for one role.

@@ -1,6 +1,8 @@
 //! Checks whether a user may read or write a range of keys.
 //!
-//! The permissions of all roles of a user are merged into one sorted list of ranges, so a check is a single binary search. The list is built on first use, and cached until a user or a role changes.
+//! The permissions of all roles of a user are merged into one sorted list of ranges, so a check is
+//! a single binary search. The list is built on first use, and cached until a user or a role
+//! changes.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{AuthStore, AuthError, ROOT, has_role};
+use super::{AuthError, AuthStore, ROOT, has_role};
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::store::Store;
-use crate::types::{AuthChange, Command, LeaseCommand, AuthUser, UserId};
+use crate::types::{AuthChange, AuthUser, Command, LeaseCommand, UserId};
 
 /// The cache of merged ranges is cleared when it holds this many, which take about 32 MiB.
 const MAX_MERGED_RANGES: usize = 1 << 19;
@@ -39,7 +41,8 @@ enum PermittedEnd {
 #[derive(Clone, Debug, Default)]
 pub(super) struct PermittedRanges(Arc<[(Bytes, PermittedEnd)]>);
 
-/// A copy of the key ranges that a user may read. Later permission changes do not affect it. `None` means all keys.
+/// A copy of the key ranges that a user may read. Later permission changes do not affect it. `None`
+/// means all keys.
 #[derive(Clone, Debug)]
 pub struct ReadableKeys(Option<PermittedRanges>);
 
@@ -58,7 +61,8 @@ pub struct UserPermissions<'a> {
     auth: &'a AuthStore,
     /// The user whose roles limit the access, or `None` if everything is allowed.
     restricted_user: Option<&'a AuthUser>,
-    /// Records the first range that fails a check. Set only during [`explain`](UserPermissions::explain).
+    /// Records the first range that fails a check. Set only during
+    /// [`explain`](UserPermissions::explain).
     denied: Option<&'a OnceCell<DeniedAccess>>,
 }
 
@@ -83,8 +87,9 @@ impl PermittedRanges {
     /// Merges the permissions that allow this kind of access. `permissions` must be sorted by key.
     pub(super) fn new(permissions: &[Permission], access: KeyAccess) -> PermittedRanges {
         let wanted = if access == KeyAccess::Read { Type::Read } else { Type::Write };
-        let is_wanted =
-            |permission: &&Permission| [wanted.into(), Type::Readwrite.into()].contains(&permission.perm_type);
+        let is_wanted = |permission: &&Permission| {
+            [wanted.into(), Type::Readwrite.into()].contains(&permission.perm_type)
+        };
         PermittedRanges::merge(permissions.iter().filter(is_wanted).map(
             |Permission { key, range_end, .. }| {
                 let end = match **range_end {
@@ -111,7 +116,8 @@ impl PermittedRanges {
         PermittedRanges(ranges.into())
     }
 
-    /// Returns the end of the permitted range that contains `key`, or `None` if the key is not permitted.
+    /// Returns the end of the permitted range that contains `key`, or `None` if the key is not
+    /// permitted.
     fn end_of_range_containing(&self, key: &[u8]) -> Option<&PermittedEnd> {
         let after = self.0.partition_point(|(start, _)| **start <= *key);
         self.0[..after].last().map(|(_, end)| end).filter(|end| end.is_after(key))
@@ -127,7 +133,8 @@ impl ReadableKeys {
 }
 
 impl AuthStore {
-    /// Returns the permissions of a user. While access control is off, every caller has all permissions.
+    /// Returns the permissions of a user. While access control is off, every caller has all
+    /// permissions.
     ///
     /// # Errors
     /// When there is no such user.
@@ -146,7 +153,12 @@ impl AuthStore {
     }
 
     /// Calls `read` with the ranges that the user's roles permit for this kind of access.
-    fn with_ranges<T>(&self, user: &AuthUser, access: KeyAccess, read: impl FnOnce(&PermittedRanges) -> T) -> T {
+    fn with_ranges<T>(
+        &self,
+        user: &AuthUser,
+        access: KeyAccess,
+        read: impl FnOnce(&PermittedRanges) -> T,
+    ) -> T {
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
         let mut role_ranges = roles.map(|role| &role.ranges[access as usize]);
         if user.roles.len() <= 1 {
@@ -186,37 +198,53 @@ impl<'a> UserPermissions<'a> {
         allow_if(self.restricted_user.is_none_or(|user| has_role(user, role)))
     }
 
-    /// Checks that the user may access every key in a range, whether the key exists or not. Several roles may cover the range together.
+    /// Checks that the user may access every key in a range, whether the key exists or not. Several
+    /// roles may cover the range together.
     pub fn check(self, access: KeyAccess, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
         let Some(user) = self.restricted_user else { return Ok(()) };
-        let is_allowed = self.auth.with_ranges(user, access, |ranges| match ranges.end_of_range_containing(key) {
-            Some(PermittedEnd::Excluded(end)) => range_end != [0] && **end >= *range_end,
-            end => end.is_some(),
+        let is_allowed = self.auth.with_ranges(user, access, |ranges| {
+            match ranges.end_of_range_containing(key) {
+                Some(PermittedEnd::Excluded(end)) => range_end != [0] && **end >= *range_end,
+                end => end.is_some(),
+            }
         });
         if !is_allowed && let Some(denied) = self.denied {
-            denied.get_or_init(|| DeniedAccess { access, key: key.into(), range_end: range_end.into() });
+            denied.get_or_init(|| DeniedAccess {
+                access,
+                key: key.into(),
+                range_end: range_end.into(),
+            });
         }
         allow_if(is_allowed)
     }
 
-    /// Runs `checks` with these permissions. If they fail, returns the first range that was denied, if any.
+    /// Runs `checks` with these permissions. If they fail, returns the first range that was denied,
+    /// if any.
     pub fn explain(
         self,
         checks: impl FnOnce(UserPermissions<'_>) -> Result<(), AuthError>,
     ) -> Result<(), Option<DeniedAccess>> {
         let denied = OnceCell::new();
-        let result =
-            checks(UserPermissions { auth: self.auth, restricted_user: self.restricted_user, denied: Some(&denied) });
+        let result = checks(UserPermissions {
+            auth: self.auth,
+            restricted_user: self.restricted_user,
+            denied: Some(&denied),
+        });
         result.map_err(|_| denied.into_inner())
     }
 
-    /// Returns a copy of the ranges that the user may read, so that another executor can check reads.
+    /// Returns a copy of the ranges that the user may read, so that another executor can check
+    /// reads.
     #[must_use]
     pub fn readable(self) -> ReadableKeys {
-        ReadableKeys(self.restricted_user.map(|user| self.auth.with_ranges(user, KeyAccess::Read, PermittedRanges::clone)))
+        ReadableKeys(
+            self.restricted_user
+                .map(|user| self.auth.with_ranges(user, KeyAccess::Read, PermittedRanges::clone)),
+        )
     }
 
-    /// Checks that the user may put the key. The other keys of the put's lease need a separate check.
+    /// Checks that the user may put the key. The other keys of the put's lease need a separate
+    /// check.
     pub fn check_put(self, put: &PutRequest) -> Result<(), AuthError> {
         self.check_write(&put.key, &[], put.prev_kv)
     }
@@ -226,7 +254,8 @@ impl<'a> UserPermissions<'a> {
         self.check_write(&delete.key, &delete.range_end, delete.prev_kv)
     }
 
-    /// Checks the compares and both branches of a transaction, including nested transactions. Calls `check_lease` with the lease of each put that has one.
+    /// Checks the compares and both branches of a transaction, including nested transactions. Calls
+    /// `check_lease` with the lease of each put that has one.
     pub fn check_txn(
         self,
         txn: &TxnRequest,
@@ -236,9 +265,13 @@ impl<'a> UserPermissions<'a> {
             return Ok(());
         }
 
-        txn.compare.iter().try_for_each(|compare| self.check(KeyAccess::Read, &compare.key, &compare.range_end))?;
+        txn.compare.iter().try_for_each(|compare| {
+            self.check(KeyAccess::Read, &compare.key, &compare.range_end)
+        })?;
         txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
-            Some(Request::RequestRange(range)) => self.check(KeyAccess::Read, &range.key, &range.range_end),
+            Some(Request::RequestRange(range)) => {
+                self.check(KeyAccess::Read, &range.key, &range.range_end)
+            }
             Some(Request::RequestPut(put)) if put.lease == 0 => self.check_put(put),
             Some(Request::RequestPut(put)) => {
                 self.check_put(put).and_then(|()| check_lease(put.lease))
@@ -249,14 +282,18 @@ impl<'a> UserPermissions<'a> {
         })
     }
 
-    /// Checks that the user may access all keys attached to a lease. It skips ahead to the end of each permitted range, so it visits at most one key per range.
+    /// Checks that the user may access all keys attached to a lease. It skips ahead to the end of
+    /// each permitted range, so it visits at most one key per range.
     pub fn check_lease(self, access: KeyAccess, id: i64, store: &Store) -> Result<(), AuthError> {
         let Some(user) = self.restricted_user else { return Ok(()) };
         self.auth.with_ranges(user, access, |ranges| {
             let mut next = &[][..];
             while let Some(version) = store.leased_keys_from(id, next).next() {
                 store.work.charge(1);
-                match ranges.end_of_range_containing(version.key()).ok_or(AuthError::PermissionDenied)? {
+                match ranges
+                    .end_of_range_containing(version.key())
+                    .ok_or(AuthError::PermissionDenied)?
+                {
                     PermittedEnd::Excluded(end) => next = end,
                     PermittedEnd::Unbounded => break,
                 }
@@ -265,7 +302,9 @@ impl<'a> UserPermissions<'a> {
         })
     }
 
-    /// Returns a closure that checks that the user may write all keys of a lease. The closure checks each lease only once and accepts it afterwards, even if the check failed. The caller must therefore stop at the first error.
+    /// Returns a closure that checks that the user may write all keys of a lease. The closure
+    /// checks each lease only once and accepts it afterwards, even if the check failed. The caller
+    /// must therefore stop at the first error.
     pub fn lease_checker(self, store: &'a Store) -> impl FnMut(i64) -> Result<(), AuthError> {
         let mut checked = BTreeSet::new();
         move |id| match self.restricted_user.is_some() && checked.insert(id) {
@@ -281,12 +320,18 @@ impl<'a> UserPermissions<'a> {
 }
 
 impl Store {
-    /// Checks that `user` has the permission to put `key`, for a put that is logged as a command of its own.
-    pub(in crate::store) fn check_put_permission(&self, user: UserId, key: &[u8]) -> Result<(), AuthError> {
+    /// Checks that `user` has the permission to put `key`, for a put that is logged as a command of
+    /// its own.
+    pub(in crate::store) fn check_put_permission(
+        &self,
+        user: UserId,
+        key: &[u8],
+    ) -> Result<(), AuthError> {
         self.auth.permissions(user)?.check(KeyAccess::Write, key, &[])
     }
 
-    /// Checks that the user named in `command` has the permissions to apply it. Plain puts use `check_put_permission` instead.
+    /// Checks that the user named in `command` has the permissions to apply it. Plain puts use
+    /// `check_put_permission` instead.
     pub(in crate::store) fn check_permissions(&self, command: &Command) -> Result<(), AuthError> {
         match command {
             Command::AsUser(user, command) => self.check_user_permissions(*user, command),
@@ -305,7 +350,8 @@ impl Store {
         }
 
         let permissions = self.auth.permissions(user)?;
-        // Revoking a lease deletes its keys, and renewing it keeps them from expiring. Using a lease therefore needs write permission for all of its keys.
+        // Revoking a lease deletes its keys, and renewing it keeps them from expiring. Using a
+        // lease therefore needs write permission for all of its keys.
         let mut check_lease = permissions.lease_checker(self);
 
         match command {
@@ -314,7 +360,8 @@ impl Store {
             }
             Command::Txn(txn) => permissions.check_txn(txn, &mut check_lease),
             Command::Claim(claim) => permissions.check_txn(&claim.txn(), &mut check_lease),
-            // An imported key may refer to a lease that does not exist. Granting that id would give the user control over the key, so its keys are checked too.
+            // An imported key may refer to a lease that does not exist. Granting that id would give
+            // the user control over the key, so its keys are checked too.
             Command::Lease(LeaseCommand::Grant { id, .. }) if self.lease(*id).is_none() => {
                 check_lease(*id)
             }

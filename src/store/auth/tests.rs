@@ -7,7 +7,7 @@ use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
 use crate::store::{CommandEffect, ReaderKind, Store, StoreError};
-use crate::types::{AuthChange, Command, StoreFormat, LeaseCommand};
+use crate::types::{AuthChange, Command, LeaseCommand, StoreFormat};
 
 fn change(store: &mut Store, change: AuthChange) -> Result<CommandEffect, StoreError> {
     store.apply(&Command::Auth(Box::new(change)).with_user(UserId::SERVER)).result
@@ -27,7 +27,8 @@ fn grant(name: &str, kind: Type, key: &[u8], end: &[u8]) -> AuthChange {
     AuthChange::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: name.into(), perm })
 }
 
-/// Returns a store with access control enabled, and a user whose only role, `app`, has no permissions.
+/// Returns a store with access control enabled, and a user whose only role, `app`, has no
+/// permissions.
 fn store_with_auth() -> (Store, UserId) {
     let mut store = Store::new(1, false, 8);
     store.apply(&Command::Upgrade(StoreFormat::LATEST));
@@ -71,7 +72,10 @@ fn using_a_lease_needs_write_permission_for_all_its_keys() {
     store.apply(&put("b", 7).with_user(UserId::SERVER)).result.unwrap();
     let [renew, revoke] = [LeaseCommand::Renew(vec![1, 7]), LeaseCommand::Revoke(7)];
     for command in [put("a3", 7), Command::Lease(renew), Command::Lease(revoke.clone())] {
-        assert_eq!(store.apply(&command.with_user(alice)).result, Err(AuthError::PermissionDenied.into()));
+        assert_eq!(
+            store.apply(&command.with_user(alice)).result,
+            Err(AuthError::PermissionDenied.into())
+        );
     }
     store.apply(&put("b", 0).with_user(UserId::SERVER)).result.unwrap();
     store.apply(&Command::Lease(revoke).with_user(alice)).result.unwrap();
@@ -115,8 +119,13 @@ fn an_import_needs_root_if_access_control_is_on() {
     let error = AuthStore::import(true, 5, vec![user("alice")], Vec::new()).unwrap_err();
     assert_eq!(error, "auth is on, but etcdserver: root user does not exist");
     let auth = AuthStore::import(true, 5, vec![user("alice"), user(ROOT)], Vec::new()).unwrap();
-    assert_eq!((auth.is_enabled(), auth.revision(), auth.snapshot_parts()[0].users.len()), (true, 5, 2));
-    assert!(AuthStore::import(false, 1, Vec::new(), Vec::new()).unwrap().snapshot_parts().is_empty());
+    assert_eq!(
+        (auth.is_enabled(), auth.revision(), auth.snapshot_parts()[0].users.len()),
+        (true, 5, 2)
+    );
+    assert!(
+        AuthStore::import(false, 1, Vec::new(), Vec::new()).unwrap().snapshot_parts().is_empty()
+    );
 }
 
 #[test]
@@ -169,7 +178,8 @@ proptest! {
             [0] => key >= start,
             _ => key >= start && key < end,
         };
-        // These are all keys of up to three bytes from 0..4. Any gap between the generated ranges contains one of them.
+        // These are all keys of up to three bytes from 0..4. Any gap between the generated ranges
+        // contains one of them.
         let keys = (0..64u8).flat_map(|n| (1..4).map(move |len| [n / 16, n / 4 % 4, n % 4][..len].to_vec()));
         let expected = keys.filter(|key| has(&asked, key)).all(|key| grants.iter().any(|it| has(&it.0, &key)));
         let permissions = store.auth().permissions(alice).unwrap();

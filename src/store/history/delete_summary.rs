@@ -1,48 +1,64 @@
 //! Keeps a bounded summary of the deletes whose events have been freed.
 //!
-//! A watch may start below the compacted revision if it provably missed no event. A freed delete leaves no trace among the keys, so that check (`watch_resume.rs`) needs this summary.
+//! A watch may start below the compacted revision if it provably missed no event. A freed delete
+//! leaves no trace among the keys, so that check (`watch_resume.rs`) needs this summary.
 //!
 //! ```text
 //!   deletes   a/1 at 7   a/2 at 9   a/5 at 8   b/x at 4
 //!   summary   [a/1 .. a/5] at 9                [b/x] at 4
 //! ```
 //!
-//! When the summary is full, the adjacent ranges with the longest common prefix are merged, and the result keeps the higher revision. The summary may therefore report a delete that never happened, but it never misses one.
+//! When the summary is full, the adjacent ranges with the longest common prefix are merged, and the
+//! result keeps the higher revision. The summary may therefore report a delete that never happened,
+//! but it never misses one.
 //!
-//! It covers the deletes at or after a revision called its *floor*. Loading a snapshot without a summary raises the floor. Applying a command never depends on the summary, so it may differ between members.
+//! It covers the deletes at or after a revision called its *floor*. Loading a snapshot without a
+//! summary raises the floor. Applying a command never depends on the summary, so it may differ
+//! between members.
 //!
-//! The summary contains the names of deleted keys, which may be secret. When a client requests a compaction, the floor is therefore raised above the deletes up to that revision, even if the request fails because the leader has already compacted further.
+//! The summary contains the names of deleted keys, which may be secret. When a client requests a
+//! compaction, the floor is therefore raised above the deletes up to that revision, even if the
+//! request fails because the leader has already compacted further.
 
 use std::cmp::Reverse;
 
-use crate::store::work_meter::{WorkMeter, KEY_TESTS_PER_UNIT};
-use crate::store::read::range::upper_bound;
 use crate::store::index::index_builder::common_prefix;
+use crate::store::read::range::upper_bound;
+use crate::store::work_meter::{KEY_TESTS_PER_UNIT, WorkMeter};
 use crate::store::{Store, Version};
 use crate::types::{DeleteSummarySection, DeletedRange, Revision};
 
-/// The maximum number of ranges in the summary of deletes. When it is reached, ranges are merged until two thirds remain.
+/// The maximum number of ranges in the summary of deletes. When it is reached, ranges are merged
+/// until two thirds remain.
 pub const SUMMARY_RANGES: usize = 3 << 10;
-/// The maximum memory allocated for the keys in the summary. Only keys longer than 130 bytes reach this limit before the limit on ranges.
+/// The maximum memory allocated for the keys in the summary. Only keys longer than 130 bytes reach
+/// this limit before the limit on ranges.
 const MAX_KEY_BYTES: usize = 800 << 10;
 
-/// Key ranges that together cover all freed deletes from revision `floor` on. See the [module](self).
+/// Key ranges that together cover all freed deletes from revision `floor` on. See the
+/// [module](self).
 #[derive(Debug)]
 pub(in crate::store) struct DeleteSummary {
     max_ranges: usize,
     pub(in crate::store) floor: Revision,
     ranges: Vec<DeletedRange>,
-    /// The length of the prefix of `ranges` that is sorted and disjoint. The remaining ranges were added since the last merge.
+    /// The length of the prefix of `ranges` that is sorted and disjoint. The remaining ranges were
+    /// added since the last merge.
     sorted_len: usize,
     key_bytes: usize,
-    /// The length of the shortest common prefix among the pairs of ranges that the last merge joined. A new key that shares at least this much with the last range is joined to it directly.
+    /// The length of the shortest common prefix among the pairs of ranges that the last merge
+    /// joined. A new key that shares at least this much with the last range is joined to it
+    /// directly.
     join_prefix_len: usize,
 }
 
 impl Store {
-    /// Removes the names of keys deleted at or before the compacted `revision` from the summary of deletes, and prevents them from being added later.
+    /// Removes the names of keys deleted at or before the compacted `revision` from the summary of
+    /// deletes, and prevents them from being added later.
     pub(in crate::store) fn erase_deleted_key_names(&mut self, revision: Revision) {
-        // etcd's Go client resumes a watch that has had no events at the revision at which it was created. Keep `revision` itself covered if no key was deleted there, so that such a watch can still resume.
+        // etcd's Go client resumes a watch that has had no events at the revision at which it was
+        // created. Keep `revision` itself covered if no key was deleted there, so that such a watch
+        // can still resume.
         let has_no_delete =
             revision == self.first_event() && !self.events_at(revision).any(Version::is_deleted);
         self.delete_summary.raise_floor(if has_no_delete { revision } else { revision.next() });
@@ -50,7 +66,10 @@ impl Store {
 
     /// Returns the first revision whose events are included in a snapshot or a backup.
     ///
-    /// The store keeps the events of the compacted revision, because a watch may start there. If a client requested that compaction and all of those events are deletes, a snapshot omits them, so that it does not contain the deleted names. It cannot omit only some events of a revision, because the loading member would treat the rest as complete.
+    /// The store keeps the events of the compacted revision, because a watch may start there. If a
+    /// client requested that compaction and all of those events are deletes, a snapshot omits them,
+    /// so that it does not contain the deleted names. It cannot omit only some events of a
+    /// revision, because the loading member would treat the rest as complete.
     pub(in crate::store) fn first_snapshot_event(&self) -> Revision {
         let first = self.first_event();
         let is_erased = self.delete_summary.floor > first
@@ -76,7 +95,9 @@ impl DeleteSummary {
         *self = DeleteSummary::new(self.max_ranges, floor);
     }
 
-    /// Drops the deletes before `floor`. The first or last key of a merged range may be the name of such a delete, so all merged ranges are dropped too, and the floor rises above their revisions.
+    /// Drops the deletes before `floor`. The first or last key of a merged range may be the name of
+    /// such a delete, so all merged ranges are dropped too, and the floor rises above their
+    /// revisions.
     fn raise_floor(&mut self, floor: Revision) {
         if floor <= self.floor {
             return;
@@ -98,7 +119,8 @@ impl DeleteSummary {
             return;
         }
 
-        // Extend the last range directly if the next merge would join the key to it anyway. Most keys of a large delete then cost only a comparison and a copy.
+        // Extend the last range directly if the next merge would join the key to it anyway. Most
+        // keys of a large delete then cost only a comparison and a copy.
         if let Some(last_range) = self.ranges[self.sorted_len..].last_mut()
             && last_key(last_range) <= key
             && common_prefix(&last_range.first, key).len() >= self.join_prefix_len
@@ -123,7 +145,8 @@ impl DeleteSummary {
         }
     }
 
-    /// Returns whether any key in a range may have been deleted at revision `start` or later. `key` and `range_end` have the same meaning as in a `RangeRequest`.
+    /// Returns whether any key in a range may have been deleted at revision `start` or later. `key`
+    /// and `range_end` have the same meaning as in a `RangeRequest`.
     pub(in crate::store) fn may_have_delete(
         &self,
         key: &[u8],
@@ -150,7 +173,11 @@ impl DeleteSummary {
 
     /// Returns a copy of the summary for a snapshot whose compacted revision is `compacted`.
     pub(in crate::store) fn snapshot_part(&self, compacted: Revision) -> DeleteSummarySection {
-        DeleteSummarySection { compacted: compacted.0, floor: self.floor.0, ranges: self.ranges.clone() }
+        DeleteSummarySection {
+            compacted: compacted.0,
+            floor: self.floor.0,
+            ranges: self.ranges.clone(),
+        }
     }
 
     /// Returns an upper estimate of the summary's size in a snapshot.
@@ -166,7 +193,8 @@ impl DeleteSummary {
         self.merge();
     }
 
-    /// Sorts the ranges, and joins adjacent ones until a third of the capacity is free, both in ranges and in key bytes.
+    /// Sorts the ranges, and joins adjacent ones until a third of the capacity is free, both in
+    /// ranges and in key bytes.
     fn merge(&mut self) {
         self.ranges.sort_by(|one, other| one.first.cmp(&other.first));
         self.ranges.dedup_by(|next, range| *next.first <= *last_key(range) && join(range, next));
@@ -186,8 +214,9 @@ impl DeleteSummary {
 
         let Some(last) = count.checked_sub(1) else { return };
         let pairs = self.ranges.array_windows().enumerate();
-        let gaps = pairs
-            .map(|(at, [range, next])| (Reverse(common_prefix(last_key(range), &next.first).len()), at));
+        let gaps = pairs.map(|(at, [range, next])| {
+            (Reverse(common_prefix(last_key(range), &next.first).len()), at)
+        });
         let gaps = Vec::from_iter(gaps);
 
         // Gaps are ordered by descending prefix length, so this is the last gap to close.
@@ -208,7 +237,8 @@ fn key_bytes(range: &DeletedRange) -> usize {
     range.first.capacity() + range.last.capacity()
 }
 
-/// Extends `range` to cover `next`, which must not begin before it, and may move a key out of `next`. Always returns true, for use in `dedup_by`.
+/// Extends `range` to cover `next`, which must not begin before it, and may move a key out of
+/// `next`. Always returns true, for use in `dedup_by`.
 fn join(range: &mut DeletedRange, next: &mut DeletedRange) -> bool {
     debug_assert!(range.first <= next.first, "ranges are joined in ascending order");
     range.revision = range.revision.max(next.revision);

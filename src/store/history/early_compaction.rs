@@ -1,16 +1,22 @@
-//! Compacts the history early during recovery, when it would not fit into memory, without changing the outcome of any log entry that is yet to be replayed.
+//! Compacts the history early during recovery, when it would not fit into memory, without changing
+//! the outcome of any log entry that is yet to be replayed.
 //!
-//! Only a transaction that reads at an explicit revision depends on the history (`planner.rs`). It fails if that revision is compacted. A range read is also charged for the keys that were deleted since the compaction, so dropping those deletes could change whether it is rejected.
+//! Only a transaction that reads at an explicit revision depends on the history (`planner.rs`). It
+//! fails if that revision is compacted. A range read is also charged for the keys that were deleted
+//! since the compaction, so dropping those deletes could change whether it is rejected.
 
-use crate::store::{Store, Version};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
+use crate::store::{Store, Version};
 use crate::types::{Entry, Index, Revision};
 
-/// Summarizes the reads at explicit revisions in a log, which limit how far the history may be compacted before the log is replayed.
+/// Summarizes the reads at explicit revisions in a log, which limit how far the history may be
+/// compacted before the log is replayed.
 #[derive(Debug, Default)]
 pub struct HistoricalReads {
-    /// The log index and the revision of each read whose revision is lower than that of all later reads. Both ascend, so the first element after an index has the oldest revision still needed.
+    /// The log index and the revision of each read whose revision is lower than that of all later
+    /// reads. Both ascend, so the first element after an index has the oldest revision still
+    /// needed.
     floors: Vec<(Index, Revision)>,
     /// The index of the last entry that reads a range of keys at an explicit revision.
     last_range: Index,
@@ -30,7 +36,8 @@ impl HistoricalReads {
                 Some(Request::RequestTxn(txn)) => self.add(index, txn),
                 Some(Request::RequestRange(range)) if range.revision > 0 => {
                     let revision = Revision(range.revision.cast_unsigned());
-                    self.floors.truncate(self.floors.partition_point(|(_, floor)| *floor < revision));
+                    self.floors
+                        .truncate(self.floors.partition_point(|(_, floor)| *floor < revision));
                     if self.floors.last().is_none_or(|(last, _)| *last < index) {
                         self.floors.push((index, revision));
                     }
@@ -45,19 +52,24 @@ impl HistoricalReads {
 }
 
 impl Store {
-    /// Compacts and frees all but about `bytes` of the history, but keeps what the `reads` in the entries after `applied` need. May be called while a snapshot is partly loaded. Returns true if it compacted; the caller must then log a compaction.
+    /// Compacts and frees all but about `bytes` of the history, but keeps what the `reads` in the
+    /// entries after `applied` need. May be called while a snapshot is partly loaded. Returns true
+    /// if it compacted; the caller must then log a compaction.
     pub fn drop_history(&mut self, bytes: usize, reads: &HistoricalReads, applied: Index) -> bool {
         let loaded = self.events.back().map_or(self.retention.compacted, Version::revision);
         let floor = reads.floors.get(reads.floors.partition_point(|(index, _)| *index <= applied));
         let mut target = self.compaction_target(bytes).min(loaded.prev());
         target = floor.map_or(target, |(_, revision)| target.min(*revision));
 
-        // A pending range read is charged for the tombstones since the compaction, so stop before the first delete.
+        // A pending range read is charged for the tombstones since the compaction, so stop before
+        // the first delete.
         if reads.last_range > applied {
             let mut dropped = self
                 .events_after(self.retention.compacted)
                 .take_while(|event| event.revision() <= target);
-            target = dropped.find(|event| event.is_deleted()).map_or(target, |delete| delete.revision().prev());
+            target = dropped
+                .find(|event| event.is_deleted())
+                .map_or(target, |delete| delete.revision().prev());
         }
 
         let is_compacted = self.compact(target).is_ok();

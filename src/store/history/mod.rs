@@ -1,6 +1,7 @@
 //! Keeps the replaced versions of keys, measures the history, and frees it after a compaction.
 //!
-//! A compaction only raises the first readable revision. *Trimming* then frees the memory in small steps:
+//! A compaction only raises the first readable revision. *Trimming* then frees the memory in small
+//! steps:
 //!
 //! ```text
 //!                            before C    at C     after C      C: the compacted revision
@@ -8,7 +9,9 @@
 //!   versions they replaced   freed       freed    kept
 //! ```
 //!
-//! A key may have several versions at one revision: etcd lets a transaction delete and put the same key, and an import preserves such revisions. Reads see the last of these versions, and watchers receive all of them.
+//! A key may have several versions at one revision: etcd lets a transaction delete and put the same
+//! key, and an import preserves such revisions. Reads see the last of these versions, and watchers
+//! receive all of them.
 
 pub(super) mod delete_summary;
 pub(super) mod early_compaction;
@@ -18,19 +21,23 @@ pub(super) mod retention;
 use std::collections::VecDeque;
 use std::mem::size_of;
 
-use super::index::sorted_index::PositionHint;
 use super::index::prefetch::{self, PrefetchBatch};
-use super::{HasKey, PREFETCH_KEYS, Store, KeyTable, Version, WatchedHistory};
+use super::index::sorted_index::PositionHint;
+use super::{HasKey, KeyTable, PREFETCH_KEYS, Store, Version, WatchedHistory};
 use crate::types::Revision;
 
-/// The number of newest events that are scanned before falling back to a binary search of the event queue.
+/// The number of newest events that are scanned before falling back to a binary search of the event
+/// queue.
 const RECENT_EVENTS: usize = 16;
-/// A full queue of versions below this length grows by moving to a new allocation instead of by `realloc`. A `realloc` looks up the old allocation in the allocator's tables, which costs two cache misses that cannot be prefetched.
+/// A full queue of versions below this length grows by moving to a new allocation instead of by
+/// `realloc`. A `realloc` looks up the old allocation in the allocator's tables, which costs two
+/// cache misses that cannot be prefetched.
 const MIN_REALLOC_LEN: usize = 256;
 
 /// The replaced versions of one key, oldest first. There is always at least one.
 ///
-/// The key's last known position in the sorted index is stored here too: it fits into the enum's padding, and only keys that are overwritten need it.
+/// The key's last known position in the sorted index is stored here too: it fits into the enum's
+/// padding, and only keys that are overwritten need it.
 #[derive(Debug)]
 pub(super) enum OlderVersions {
     One(Version, PositionHint),
@@ -52,7 +59,8 @@ impl OlderVersions {
         *hint
     }
 
-    /// Prefetches the memory that looking up these keys and calling [`push`](OlderVersions::push) will touch. Each loop follows one more level of pointers.
+    /// Prefetches the memory that looking up these keys and calling [`push`](OlderVersions::push)
+    /// will touch. Each loop follows one more level of pointers.
     pub(super) fn prefetch(all: &[&OlderVersions]) {
         let mut queues = PrefetchBatch::<&VecDeque<Version>>::new();
         for older in all {
@@ -97,8 +105,11 @@ impl OlderVersions {
         let is_visible = |version: &Version| version.revision() <= revision;
         match self {
             OlderVersions::One(version, _) => is_visible(version).then_some(version),
-            // Watchers usually need the last version. Test it first, because each step of a binary search may miss the cache.
-            OlderVersions::Many(versions, _) if versions.back().is_some_and(is_visible) => versions.back(),
+            // Watchers usually need the last version. Test it first, because each step of a binary
+            // search may miss the cache.
+            OlderVersions::Many(versions, _) if versions.back().is_some_and(is_visible) => {
+                versions.back()
+            }
             OlderVersions::Many(versions, _) => {
                 versions.get(versions.partition_point(is_visible).checked_sub(1)?)
             }
@@ -112,7 +123,8 @@ impl OlderVersions {
             OlderVersions::One(version, _) => [std::slice::from_ref(version), &[]],
             OlderVersions::Many(versions, _) => versions.as_slices().into(),
         };
-        // Most watchers need no replaced version. Test the last one first, because each step of a binary search may miss the cache.
+        // Most watchers need no replaced version. Test the last one first, because each step of a
+        // binary search may miss the cache.
         let [front, back] = parts.map(|part| match part.last() {
             Some(last) if !is_earlier(last) => &part[part.partition_point(is_earlier)..],
             _ => &[],
@@ -136,8 +148,13 @@ impl OlderVersions {
 }
 
 impl KeyTable<OlderVersions> {
-    /// Returns the version that a key had at `revision`, or `None` if the key did not exist then. `newest` must be the key's newest version.
-    pub(super) fn version_at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
+    /// Returns the version that a key had at `revision`, or `None` if the key did not exist then.
+    /// `newest` must be the key's newest version.
+    pub(super) fn version_at<'a>(
+        &'a self,
+        newest: &'a Version,
+        revision: Revision,
+    ) -> Option<&'a Version> {
         let found = if newest.revision() <= revision {
             newest
         } else {
@@ -148,14 +165,18 @@ impl KeyTable<OlderVersions> {
 }
 
 impl Store {
-    /// Frees a batch of compacted versions that no reader needs any more. Returns whether there may be more to free. The batch grows with the number of writes since the last call, so that trimming keeps up with any load.
+    /// Frees a batch of compacted versions that no reader needs any more. Returns whether there may
+    /// be more to free. The batch grows with the number of writes since the last call, so that
+    /// trimming keeps up with any load.
     pub fn trim(&mut self) -> bool {
-        // While a snapshot is loading, the retention bounds still describe the previous state, so the invariants need not hold.
+        // While a snapshot is loading, the retention bounds still describe the previous state, so
+        // the invariants need not hold.
         if !self.is_loading {
             self.retention.assert_invariants(self.events.len());
         }
         if self.is_sorting() {
-            // Do not trim while the sorted index is being built: removing a key would restart the build.
+            // Do not trim while the sorted index is being built: removing a key would restart the
+            // build.
             return false;
         }
 
@@ -166,7 +187,9 @@ impl Store {
             {
                 self.prefetch_trim(first_kept);
             }
-            // Each step does the first of these that is possible: drop the oldest event, free the versions that a kept but compacted event replaced, or free a version left by a closed view.
+            // Each step does the first of these that is possible: drop the oldest event, free the
+            // versions that a kept but compacted event replaced, or free a version left by a closed
+            // view.
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first_kept) {
                 self.free_trimmed_event(&event);
             } else if let Some(event) = self.events.get(self.retention.released_count)
@@ -194,7 +217,10 @@ impl Store {
         if compacted_bytes < max_bytes { needed.min(wanted) } else { needed }
     }
 
-    /// Lets trimming free the events of the latest revision, if that revision is compacted and has only deletes. They are normally kept until a later revision is compacted. But their tombstones can be as large as the deleted keys, and a full store accepts no write that would create a later revision.
+    /// Lets trimming free the events of the latest revision, if that revision is compacted and has
+    /// only deletes. They are normally kept until a later revision is compacted. But their
+    /// tombstones can be as large as the deleted keys, and a full store accepts no write that would
+    /// create a later revision.
     pub fn discard_trailing_deletes(&mut self) {
         let has_events = self.events.back().is_some_and(|last| last.revision() == self.revision);
         if self.retention.compacted == self.revision && has_events && self.last_put < self.revision
@@ -223,7 +249,8 @@ impl Store {
         self.retention.first_event()
     }
 
-    /// Returns the versions of a key at or after `revision` that are still in memory. `newest` must be the key's newest version.
+    /// Returns the versions of a key at or after `revision` that are still in memory. `newest` must
+    /// be the key's newest version.
     pub(super) fn versions_from<'a>(
         &'a self,
         newest: &'a Version,
@@ -239,7 +266,8 @@ impl Store {
         &self,
         revision: Revision,
     ) -> impl DoubleEndedIterator<Item = &Version> + ExactSizeIterator {
-        // Most readers are near the end of the queue. Scan from there first, because each step of a binary search may miss the cache.
+        // Most readers are near the end of the queue. Scan from there first, because each step of a
+        // binary search may miss the cache.
         let is_earlier = |event: &Version| event.revision() <= revision;
         let first = match self.events.iter_from(0).rev().take(RECENT_EVENTS).position(is_earlier) {
             Some(later) => self.events.len() - later,
@@ -248,7 +276,8 @@ impl Store {
         self.events.iter_from(first)
     }
 
-    /// Returns the cumulative size of all history recorded up to `revision`, which must be readable. Sizes are only sampled at some revisions, so the result may be slightly low.
+    /// Returns the cumulative size of all history recorded up to `revision`, which must be
+    /// readable. Sizes are only sampled at some revisions, so the result may be slightly low.
     pub(super) fn recorded_bytes_at(&self, revision: Revision) -> usize {
         if revision == self.revision && self.paused.is_none() {
             return self.retention.recorded_bytes;
@@ -256,14 +285,16 @@ impl Store {
         self.retention.sampled_bytes(revision)
     }
 
-    /// Frees the versions that `event` replaced, after it was removed from the event queue. If the event is a delete, also frees its tombstone.
+    /// Frees the versions that `event` replaced, after it was removed from the event queue. If the
+    /// event is a delete, also frees its tombstone.
     fn free_trimmed_event(&mut self, event: &Version) {
         self.retention.event_trimmed(event);
         if event.is_deleted() {
             self.delete_summary.add(event.key(), event.revision());
         }
 
-        // The key may have more versions at the same revision that were written after this event. Those must be kept.
+        // The key may have more versions at the same revision that were written after this event.
+        // Those must be kept.
         let key = event.key();
         let mut is_past_event = false;
         self.free_older(event, |older| {
@@ -285,7 +316,8 @@ impl Store {
         }
     }
 
-    /// Frees the replaced versions of the key of `event`, oldest first, as long as `is_outdated` returns true.
+    /// Frees the replaced versions of the key of `event`, oldest first, as long as `is_outdated`
+    /// returns true.
     fn free_older(&mut self, event: &Version, mut is_outdated: impl FnMut(&Version) -> bool) {
         let key = event.key();
         let replaced_at = event.revision();

@@ -1,18 +1,23 @@
 //! Keeps the compacted versions that a running snapshot or backup has yet to read.
 //!
-//! A snapshot's view is long-lived, but needs few of the versions that are written while it is open. Pinning the whole history would waste memory. So the store trims as if the view did not exist, and hands over only the versions that the view still needs. Each is freed as soon as the view has read it.
+//! A snapshot's view is long-lived, but needs few of the versions that are written while it is
+//! open. Pinning the whole history would waste memory. So the store trims as if the view did not
+//! exist, and hands over only the versions that the view still needs. Each is freed as soon as the
+//! view has read it.
 //!
-//! If a client downloads a backup slowly, these versions accumulate. A member that runs short of memory cancels the backup (`replica/capacity/memory.rs`).
+//! If a client downloads a backup slowly, these versions accumulate. A member that runs short of
+//! memory cancels the backup (`replica/capacity/memory.rs`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use crate::store::lease::VersionByKey;
 use crate::store::index::block_deque::BlockDeque;
+use crate::store::lease::VersionByKey;
 use crate::store::{Store, Version};
 use crate::types::Revision;
 
-/// The read position of a snapshot or backup view, and the unread versions that the store has already trimmed.
+/// The read position of a snapshot or backup view, and the unread versions that the store has
+/// already trimmed.
 #[derive(Debug, Default)]
 pub(in crate::store) struct PinnedVersions {
     /// The view returns the keys as they were at this revision.
@@ -27,23 +32,28 @@ pub(in crate::store) struct PinnedVersions {
     pub(in crate::store) events: BlockDeque<Version>,
     /// The memory that closing the view would free.
     pub(in crate::store) bytes: usize,
-    /// True if the reader keeps all pages until it closes the view, so that reading a version does not free it.
+    /// True if the reader keeps all pages until it closes the view, so that reading a version does
+    /// not free it.
     pub(in crate::store) is_retained: bool,
 }
 
 impl PinnedVersions {
-    /// Keeps an event that the store has trimmed, if the view has yet to read it. `number` is the event's sequence number.
+    /// Keeps an event that the store has trimmed, if the view has yet to read it. `number` is the
+    /// event's sequence number.
     pub(super) fn event_trimmed(&mut self, number: u64, event: &Version) {
         if number >= self.next_event && self.history.contains(&event.revision()) {
             self.events.push_back(event.clone());
         }
     }
 
-    /// Keeps a version that the store is freeing, if the view has yet to read it, and accounts for its memory. The version was replaced at revision `replaced_at`.
+    /// Keeps a version that the store is freeing, if the view has yet to read it, and accounts for
+    /// its memory. The version was replaced at revision `replaced_at`.
     pub(super) fn version_freed(&mut self, version: &Version, replaced_at: Revision) {
         let is_unread = if self.history.contains(&version.revision()) {
             self.has_event_of(version)
-        } else if (version.revision()..replaced_at).contains(&self.revision) && !version.is_deleted() {
+        } else if (version.revision()..replaced_at).contains(&self.revision)
+            && !version.is_deleted()
+        {
             self.next_key.as_deref().is_some_and(|next| next <= version.key())
                 && self.keys.insert(VersionByKey(version.clone()))
         } else {
@@ -68,7 +78,8 @@ impl PinnedVersions {
         self.keys.pop_first().map(|key| key.0).inspect(|version| self.discount(version))
     }
 
-    /// Takes the first kept event. Its memory was only counted here if the store no longer has that version.
+    /// Takes the first kept event. Its memory was only counted here if the store no longer has that
+    /// version.
     pub(in crate::store) fn take_event(&mut self, store: &Store) -> Option<Version> {
         let event = self.events.pop_front_if(|_| true)?;
         let kept = store.version_from(event.key(), event.revision());

@@ -1,6 +1,8 @@
-//! Tracks the state of the history: which revisions are readable, which ones readers have pinned, how much was freed, and how much memory the rest takes.
+//! Tracks the state of the history: which revisions are readable, which ones readers have pinned,
+//! how much was freed, and how much memory the rest takes.
 //!
-//! This module only does the accounting. `history/mod.rs` frees the versions, within the limits that [`HistoryRetention`] computes.
+//! This module only does the accounting. `history/mod.rs` frees the versions, within the limits
+//! that [`HistoryRetention`] computes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -9,28 +11,34 @@ use super::pinned_versions::PinnedVersions;
 use crate::store::{ReaderKind, Version, WatchedHistory};
 use crate::types::Revision;
 
-/// The size of the history is sampled whenever it has grown by `1 / MARK_PARTS`, which bounds the error of size estimates.
+/// The size of the history is sampled whenever it has grown by `1 / MARK_PARTS`, which bounds the
+/// error of size estimates.
 const SAMPLE_DIVISOR: usize = 64;
 
-/// The bounds and the size of a store's history, and the pins of the readers that still need parts of it.
+/// The bounds and the size of a store's history, and the pins of the readers that still need parts
+/// of it.
 #[derive(Debug, Default)]
 pub(in crate::store) struct HistoryRetention {
     /// The first revision that may be read.
     pub(in crate::store) compacted: Revision,
-    /// Events before this revision are discarded, even those at the compacted revision, which are normally kept.
+    /// Events before this revision are discarded, even those at the compacted revision, which are
+    /// normally kept.
     pub(in crate::store) discarded_before: Revision,
 
     /// The minimum number of events that one call of `Store::trim` visits.
     pub(in crate::store) min_trim_steps: usize,
     /// The number of events added since the last call of `Store::trim`.
     pub(in crate::store) events_since_trim: usize,
-    /// The number of events that were ever removed from the queue. This is also the sequence number of the first remaining event.
+    /// The number of events that were ever removed from the queue. This is also the sequence number
+    /// of the first remaining event.
     pub(in crate::store) trimmed_count: u64,
-    /// The number of events at the front of the queue whose replaced versions have already been freed.
+    /// The number of events at the front of the queue whose replaced versions have already been
+    /// freed.
     pub(super) released_count: usize,
     /// The highest revision of any event that was removed from the queue.
     pub(in crate::store) last_trimmed: Revision,
-    /// The highest revision of any event still queued when its replaced version was freed. Previous values may be missing up to this revision.
+    /// The highest revision of any event still queued when its replaced version was freed. Previous
+    /// values may be missing up to this revision.
     pub(in crate::store) last_released: Revision,
 
     /// The memory used by events and replaced versions, which a compaction can free.
@@ -46,7 +54,8 @@ pub(in crate::store) struct HistoryRetention {
     last_pin: u64,
     /// For each snapshot or backup view, by pin id: the trimmed versions that it has yet to read.
     pub(in crate::store) pinned_versions: BTreeMap<u64, PinnedVersions>,
-    /// The pinned versions of views that were closed or cancelled. Trimming frees them incrementally.
+    /// The pinned versions of views that were closed or cancelled. Trimming frees them
+    /// incrementally.
     pub(in crate::store) abandoned: Vec<PinnedVersions>,
 }
 
@@ -58,16 +67,22 @@ pub(in crate::store) struct RevisionPin {
     /// The reader needs the events from this revision on.
     pub(in crate::store) first_event: Revision,
     pub(in crate::store) kind: ReaderKind,
-    /// The value of `recorded_bytes` at revision `from`. Only history beyond it counts as retained by this pin.
+    /// The value of `recorded_bytes` at revision `from`. Only history beyond it counts as retained
+    /// by this pin.
     pub(in crate::store) since_bytes: usize,
 }
 
 impl HistoryRetention {
     pub(in crate::store) fn new(min_trim_steps: usize) -> HistoryRetention {
-        HistoryRetention { min_trim_steps, size_samples: VecDeque::from([(Revision(0), 0)]), ..HistoryRetention::default() }
+        HistoryRetention {
+            min_trim_steps,
+            size_samples: VecDeque::from([(Revision(0), 0)]),
+            ..HistoryRetention::default()
+        }
     }
 
-    /// Resets the accounting when a store with `events` events is cleared, and cancels all views. Returns their pinned versions, for the caller to free.
+    /// Resets the accounting when a store with `events` events is cleared, and cancels all views.
+    /// Returns their pinned versions, for the caller to free.
     pub(in crate::store) fn clear(&mut self, events: usize) -> Vec<PinnedVersions> {
         self.history_bytes = 0;
         self.released_count = 0;
@@ -82,10 +97,15 @@ impl HistoryRetention {
         self.compacted.max(self.discarded_before)
     }
 
-    /// Asserts that trimming has freed nothing that is still readable. No snapshot or log entry can trigger these assertions, whatever revisions it contains: each trim position is derived from its bound, and the bounds only rise.
+    /// Asserts that trimming has freed nothing that is still readable. No snapshot or log entry can
+    /// trigger these assertions, whatever revisions it contains: each trim position is derived from
+    /// its bound, and the bounds only rise.
     pub(super) fn assert_invariants(&self, events: usize) {
         assert!(self.released_count <= events, "each released event is in the queue");
-        assert!(self.pinned_versions.len() <= self.pins.len(), "versions are spared only for open views");
+        assert!(
+            self.pinned_versions.len() <= self.pins.len(),
+            "versions are spared only for open views"
+        );
         assert!(self.last_released <= self.compacted, "only compacted versions are freed");
         assert!(
             self.last_trimmed <= self.first_event().prev(),
@@ -93,7 +113,9 @@ impl HistoryRetention {
         );
     }
 
-    /// Returns the limits for trimming: the oldest revision at which keys must stay readable, and the first revision whose events must be kept. Snapshot and backup views do not count, because they are handed the versions they need.
+    /// Returns the limits for trimming: the oldest revision at which keys must stay readable, and
+    /// the first revision whose events must be kept. Snapshot and backup views do not count,
+    /// because they are handed the versions they need.
     pub(super) fn trim_limits(&self, first_watched: Revision) -> (Revision, Revision) {
         let held = self.pins.iter().filter(|(pin, _)| !self.pinned_versions.contains_key(pin));
         let floor = held.clone().fold(self.compacted, |floor, (_, pin)| floor.min(pin.from));
@@ -101,24 +123,31 @@ impl HistoryRetention {
         (floor.min(first_watched.prev()), first.min(first_watched))
     }
 
-    /// Returns the number of events that the next trim may visit, and resets the count of new events. Two steps per new event let trimming outpace the writes.
+    /// Returns the number of events that the next trim may visit, and resets the count of new
+    /// events. Two steps per new event let trimming outpace the writes.
     pub(super) fn take_trim_steps(&mut self) -> usize {
         self.min_trim_steps.saturating_add(2 * mem::take(&mut self.events_since_trim))
     }
 
-    /// Accounts for the removal of the first event from the queue, and hands it to the snapshot views that still need it.
+    /// Accounts for the removal of the first event from the queue, and hands it to the snapshot
+    /// views that still need it.
     pub(super) fn event_trimmed(&mut self, event: &Version) {
-        self.pinned_versions.values_mut().for_each(|pinned| pinned.event_trimmed(self.trimmed_count, event));
+        self.pinned_versions
+            .values_mut()
+            .for_each(|pinned| pinned.event_trimmed(self.trimmed_count, event));
         self.trimmed_count += 1;
         self.last_trimmed = self.last_trimmed.max(event.revision());
         self.released_count = self.released_count.saturating_sub(1);
         self.history_bytes -= size_of::<Version>();
     }
 
-    /// Accounts for freeing a version that was replaced at revision `replaced_at`, and hands it to the snapshot views that still need it.
+    /// Accounts for freeing a version that was replaced at revision `replaced_at`, and hands it to
+    /// the snapshot views that still need it.
     pub(super) fn version_freed(&mut self, version: &Version, replaced_at: Revision) {
         self.history_bytes -= version.memory_bytes();
-        self.pinned_versions.values_mut().for_each(|pinned| pinned.version_freed(version, replaced_at));
+        self.pinned_versions
+            .values_mut()
+            .for_each(|pinned| pinned.version_freed(version, replaced_at));
     }
 
     pub(in crate::store) fn add_history(&mut self, bytes: usize) {
@@ -126,7 +155,9 @@ impl HistoryRetention {
         self.recorded_bytes += bytes;
     }
 
-    /// Samples the size of the history at `revision`, if it has grown enough since the last sample, and drops compacted samples. Must be called when all versions up to `revision` are recorded, and no later ones.
+    /// Samples the size of the history at `revision`, if it has grown enough since the last sample,
+    /// and drops compacted samples. Must be called when all versions up to `revision` are recorded,
+    /// and no later ones.
     pub(in crate::store) fn sample_size(&mut self, revision: Revision) {
         debug_assert!(!self.size_samples.is_empty(), "there is always a sample to compare with");
 
@@ -146,7 +177,8 @@ impl HistoryRetention {
         self.size_samples[after.saturating_sub(1)].1
     }
 
-    /// Returns the first sampled revision at which the cumulative history size was at least `bytes`.
+    /// Returns the first sampled revision at which the cumulative history size was at least
+    /// `bytes`.
     pub(super) fn first_sample_reaching(&self, bytes: usize) -> Option<Revision> {
         let first = self.size_samples.partition_point(|(_, at_bytes)| *at_bytes < bytes);
         self.size_samples.get(first).map(|(revision, _)| *revision)
@@ -163,13 +195,21 @@ impl HistoryRetention {
         self.abandoned.extend(self.pinned_versions.remove(&pin));
     }
 
-    /// Cancels the pins of reader kinds up to `max_kind` that retain at least `max_bytes` of compacted history. `compacted_bytes` is the cumulative history size at the compacted revision.
-    pub(in crate::store) fn cancel_views(&mut self, max_kind: ReaderKind, max_bytes: usize, compacted_bytes: usize) {
+    /// Cancels the pins of reader kinds up to `max_kind` that retain at least `max_bytes` of
+    /// compacted history. `compacted_bytes` is the cumulative history size at the compacted
+    /// revision.
+    pub(in crate::store) fn cancel_views(
+        &mut self,
+        max_kind: ReaderKind,
+        max_bytes: usize,
+        compacted_bytes: usize,
+    ) {
         self.pins.retain(|id, pin| {
             let held_bytes = compacted_bytes.saturating_sub(pin.since_bytes);
             pin.kind > max_kind
                 || pin.from >= self.compacted
-                || self.pinned_versions.get(id).map_or(held_bytes, |pinned| pinned.bytes) < max_bytes
+                || self.pinned_versions.get(id).map_or(held_bytes, |pinned| pinned.bytes)
+                    < max_bytes
         });
         let ended = self.pinned_versions.extract_if(.., |id, _| !self.pins.contains_key(id));
         self.abandoned.extend(ended.map(|(_, pinned)| pinned));

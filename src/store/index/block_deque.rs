@@ -1,6 +1,8 @@
-//! A FIFO queue that is stored in fixed-size blocks, so that growing it never copies more than one block.
+//! A FIFO queue that is stored in fixed-size blocks, so that growing it never copies more than one
+//! block.
 //!
-//! Growing a single buffer of eight million events would block the executor for a tenth of a second, and would do so on all members at the same time.
+//! Growing a single buffer of eight million events would block the executor for a tenth of a
+//! second, and would do so on all members at the same time.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut, Range};
@@ -8,10 +10,12 @@ use std::ops::{Index, IndexMut, Range};
 /// The maximum number of elements in a block.
 pub(in crate::store) const BLOCK_LEN: usize = 4 << 10;
 
-/// A FIFO queue stored in blocks. Each block has an associated summary `S`, such as an index, which is dropped with the block.
+/// A FIFO queue stored in blocks. Each block has an associated summary `S`, such as an index, which
+/// is dropped with the block.
 #[derive(Debug)]
 pub(in crate::store) struct BlockDeque<T, S = ()> {
-    /// No block is empty. Every block but the last has received exactly [`BLOCK_LEN`] elements, though the first may have lost some since.
+    /// No block is empty. Every block but the last has received exactly [`BLOCK_LEN`] elements,
+    /// though the first may have lost some since.
     blocks: VecDeque<VecDeque<T>>,
     summaries: VecDeque<S>,
     /// The number of elements that were popped from the first block.
@@ -19,7 +23,9 @@ pub(in crate::store) struct BlockDeque<T, S = ()> {
     len: usize,
 }
 
-/// A range of queue elements that lies within one block. Each element has a *slot*: its index in the block, below [`BLOCK_LEN`]. Unlike its position in the queue, the slot does not change when earlier elements are popped.
+/// A range of queue elements that lies within one block. Each element has a *slot*: its index in
+/// the block, below [`BLOCK_LEN`]. Unlike its position in the queue, the slot does not change when
+/// earlier elements are popped.
 pub(in crate::store) struct BlockSlice<'a, T, S> {
     /// The queue position of the slice's first element.
     pub(in crate::store) position: usize,
@@ -62,7 +68,10 @@ impl<T, S: Default> BlockDeque<T, S> {
     }
 
     /// Splits a range of positions into one slice per block.
-    pub(in crate::store) fn slices(&self, mut rest: Range<usize>) -> impl Iterator<Item = BlockSlice<'_, T, S>> {
+    pub(in crate::store) fn slices(
+        &self,
+        mut rest: Range<usize>,
+    ) -> impl Iterator<Item = BlockSlice<'_, T, S>> {
         std::iter::from_fn(move || {
             let (number, within) = (!rest.is_empty()).then(|| self.locate(rest.start))?;
             let position = rest.start;
@@ -72,11 +81,18 @@ impl<T, S: Default> BlockDeque<T, S> {
 
             let first_slot = if number == 0 { self.popped } else { 0 };
             let slots = first_slot + within..first_slot + within + len;
-            Some(BlockSlice { position, slots, block, first_slot, summary: &self.summaries[number] })
+            Some(BlockSlice {
+                position,
+                slots,
+                block,
+                first_slot,
+                summary: &self.summaries[number],
+            })
         })
     }
 
-    /// Returns the number of leading elements for which `is_before` is true. The queue must be partitioned by that predicate.
+    /// Returns the number of leading elements for which `is_before` is true. The queue must be
+    /// partitioned by that predicate.
     pub(in crate::store) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
         let begun = self.blocks.partition_point(|block| is_before(&block[0]));
         let Some(last) = begun.checked_sub(1) else { return 0 };
@@ -97,7 +113,10 @@ impl<T, S: Default> BlockDeque<T, S> {
         self.len += 1;
     }
 
-    pub(in crate::store) fn pop_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
+    pub(in crate::store) fn pop_front_if(
+        &mut self,
+        is_wanted: impl FnOnce(&mut T) -> bool,
+    ) -> Option<T> {
         let element = self.blocks.front_mut()?.pop_front_if(is_wanted)?;
         debug_assert_eq!(self.blocks.len(), self.summaries.len(), "each block has one summary");
         self.popped += 1;

@@ -1,22 +1,31 @@
-//! Indexes each block of the event queue by key, so that a range watcher can skip the events of other keys.
+//! Indexes each block of the event queue by key, so that a range watcher can skip the events of
+//! other keys.
 //!
-//! After a failover, thousands of watchers resume from old revisions, and a burst of writes wakes as many. Most events are irrelevant to any one of them. Once readers have scanned a block several times, its events are therefore sorted by key, and later readers find theirs by binary search.
+//! After a failover, thousands of watchers resume from old revisions, and a burst of writes wakes
+//! as many. Most events are irrelevant to any one of them. Once readers have scanned a block
+//! several times, its events are therefore sorted by key, and later readers find theirs by binary
+//! search.
 //!
-//! The newest block is still growing, so its index covers only its first events. Readers scan the rest, until those scans have cost as much as indexing it. Only readers build an index, so it costs writes nothing.
+//! The newest block is still growing, so its index covers only its first events. Readers scan the
+//! rest, until those scans have cost as much as indexing it. Only readers build an index, so it
+//! costs writes nothing.
 
 use std::cell::RefCell;
 use std::ops::Range;
 
-use crate::store::work_meter::WorkMeter;
 use super::block_deque::{BLOCK_LEN, BlockSlice};
 use crate::store::read::range::upper_bound;
+use crate::store::work_meter::WorkMeter;
 use crate::store::{EventFilter, Version};
 
-/// Sorting events takes about as long as scanning them this many times, so they are indexed only after that many scans.
+/// Sorting events takes about as long as scanning them this many times, so they are indexed only
+/// after that many scans.
 const SCANS_PER_SORT: usize = 4;
-/// A reader that needs at most this many events of a block scans them, even if the block is indexed.
+/// A reader that needs at most this many events of a block scans them, even if the block is
+/// indexed.
 const MAX_SCANNED_EVENTS: usize = 64;
-/// Checking this many index entries takes about as long as visiting one event, which is one work unit.
+/// Checking this many index entries takes about as long as visiting one event, which is one work
+/// unit.
 const SLOTS_PER_UNIT: usize = 64;
 
 const _: () = assert!(BLOCK_LEN <= 1 << u16::BITS);
@@ -29,7 +38,8 @@ pub(in crate::store) struct EventIndex(RefCell<SortedSlots>);
 struct SortedSlots {
     /// The slots (positions in the block) of the events that are indexed.
     slots: Range<usize>,
-    /// The slots of the puts, and the slots of the deletes. Each list is sorted by the events' keys.
+    /// The slots of the puts, and the slots of the deletes. Each list is sorted by the events'
+    /// keys.
     by_key: [Vec<u16>; 2],
     /// The number of visits that readers have made to events that are not indexed yet.
     scan_count: usize,
@@ -37,7 +47,8 @@ struct SortedSlots {
 
 type EventSlice<'a> = BlockSlice<'a, Version, EventIndex>;
 
-/// Returns the queue positions of the events in `part` that may match `filter`, in ascending order. The last position of `part` is always included, so that the reader can pause in every block.
+/// Returns the queue positions of the events in `part` that may match `filter`, in ascending order.
+/// The last position of `part` is always included, so that the reader can pause in every block.
 pub(in crate::store) fn candidates<'a>(
     part: EventSlice<'a>,
     filter: &EventFilter,
@@ -75,7 +86,8 @@ fn event<'a>(part: &EventSlice<'a>, slot: u16) -> &'a Version {
 }
 
 impl SortedSlots {
-    /// Removes freed events from the index, and adds new events once readers have scanned them often enough to justify the sort.
+    /// Removes freed events from the index, and adds new events once readers have scanned them
+    /// often enough to justify the sort.
     fn update(&mut self, part: &EventSlice<'_>, meter: &WorkMeter) {
         if self.slots.start < part.first_slot {
             meter.charge(self.slots.len() / SLOTS_PER_UNIT);
@@ -99,7 +111,8 @@ impl SortedSlots {
         }));
         events.sort_unstable_by_key(|(_, key, _)| *key);
 
-        // The new events are in key order, so each search starts after the previous insertion. The first sort of a block therefore only appends.
+        // The new events are in key order, so each search starts after the previous insertion. The
+        // first sort of a block therefore only appends.
         let mut next = [0; 2];
         for (kind, key, slot) in events {
             let slots = &mut self.by_key[kind];
@@ -110,7 +123,8 @@ impl SortedSlots {
         }
     }
 
-    /// Returns the slots in `wanted` whose events match `filter`, in ascending order. Returns `None` if scanning is cheaper.
+    /// Returns the slots in `wanted` whose events match `filter`, in ascending order. Returns
+    /// `None` if scanning is cheaper.
     fn search(
         &self,
         part: &EventSlice<'_>,
@@ -118,7 +132,10 @@ impl SortedSlots {
         filter: &EventFilter,
         meter: &WorkMeter,
     ) -> Option<Vec<u16>> {
-        debug_assert!(wanted.is_empty() || wanted.end <= self.slots.end, "the slots must be indexed");
+        debug_assert!(
+            wanted.is_empty() || wanted.end <= self.slots.end,
+            "the slots must be indexed"
+        );
         if wanted.is_empty() {
             return None;
         }
@@ -131,7 +148,8 @@ impl SortedSlots {
                 let all = if is_omitted { &[] } else { &all[..] };
                 let later = &all[all.partition_point(|at| *key(at) < *filter.key)..];
                 let is_inside = |at: &u16| end.is_none_or(|end| key(at) < end);
-                // Most blocks have no event in the range, so test the first candidate before a second binary search.
+                // Most blocks have no event in the range, so test the first candidate before a
+                // second binary search.
                 let is_empty = !later.first().is_some_and(is_inside);
                 &later[..if is_empty { 0 } else { later.partition_point(is_inside) }]
             },
@@ -157,8 +175,8 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest};
-    use crate::store::{WorkBudget, EventCursor, Store};
-    use crate::types::{Command, StoreFormat, Revision};
+    use crate::store::{EventCursor, Store, WorkBudget};
+    use crate::types::{Command, Revision, StoreFormat};
 
     const KEYS: u16 = 3_000;
 
@@ -191,8 +209,15 @@ mod tests {
         EventFilter { key, range_end, ..EventFilter::default() }
     }
 
-    /// Reads events in time slices of `visits` each, and checks that all events matching the filter are returned.
-    fn check_read(store: &Store, filter: &EventFilter, start: Revision, last: Revision, visits: usize) {
+    /// Reads events in time slices of `visits` each, and checks that all events matching the filter
+    /// are returned.
+    fn check_read(
+        store: &Store,
+        filter: &EventFilter,
+        start: Revision,
+        last: Revision,
+        visits: usize,
+    ) {
         let mut cursor = EventCursor::at(start);
         let all = store.events_from(cursor).take_while(|event| event.revision() <= last);
         let expected: Vec<_> = all.filter(|event| filter.matches(event)).cloned().collect();
@@ -259,7 +284,8 @@ mod tests {
             let mut store = latest_format_store();
             write(&mut store, 0..2 * BLOCK_LEN);
             for (round, (first, len, kind, skipped, visits)) in readers.into_iter().enumerate() {
-                // In each round, the last block of the event queue grows, and trimming shrinks the first one.
+                // In each round, the last block of the event queue grows, and trimming shrinks the
+                // first one.
                 write(&mut store, 2 * BLOCK_LEN + 60 * round..2 * BLOCK_LEN + 60 * (round + 1));
                 let compacted = 10 + 20 * round as u64;
                 store.replay(Command::Compact(Revision(compacted)));

@@ -1,6 +1,9 @@
 //! Builds the sorted index in one bulk sort, for a store that is recovering and has no readers yet.
 //!
-//! Snapshots and the log contain the history in revision order, so the keys arrive in random order. Inserting millions of them into the index one by one takes several times as long as sorting them. A recovering store therefore [drops its index](Store::defer_sorted_index), updates only the hash table, and runs a sample sort at the end:
+//! Snapshots and the log contain the history in revision order, so the keys arrive in random order.
+//! Inserting millions of them into the index one by one takes several times as long as sorting
+//! them. A recovering store therefore [drops its index](Store::defer_sorted_index), updates only
+//! the hash table, and runs a sample sort at the end:
 //!
 //! ```text
 //!   sample       the first keys of the hash table are a random sample, and give the bucket bounds
@@ -8,23 +11,28 @@
 //!   sort         each bucket is sorted by rank, and appended to the new index
 //! ```
 //!
-//! Most of the time is spent on one cache miss per key. A key is therefore loaded only once, unless its rank ties with another.
+//! Most of the time is spent on one cache miss per key. A key is therefore loaded only once, unless
+//! its rank ties with another.
 //!
-//! The caller runs these [steps](Store::advance_sort) before it admits readers, and applies no command meanwhile. A reader that arrives earlier is still served, but it blocks until all remaining steps are done.
+//! The caller runs these [steps](Store::advance_sort) before it admits readers, and applies no
+//! command meanwhile. A reader that arrives earlier is still served, but it blocks until all
+//! remaining steps are done.
 
 use std::hint::select_unpredictable;
 
-use crate::store::work_meter::{WorkMeter, VISIT_BYTES};
+use super::prefetch::{PREFETCH_KEYS, PrefetchBatch};
 use super::sorted_index::SortedIndex;
-use super::prefetch::{PrefetchBatch, PREFETCH_KEYS};
-use crate::store::{StoreGarbage, Store, KeyTable, Version};
+use crate::store::work_meter::{VISIT_BYTES, WorkMeter};
+use crate::store::{KeyTable, Store, StoreGarbage, Version};
 use crate::types::Revision;
 
 /// The average number of keys in a bucket. Sorting one bucket takes a fraction of a millisecond.
 const BUCKET_KEYS: usize = if cfg!(test) { 300 } else { 4 << 10 };
-/// The maximum number of buckets. It is bounded because the samples for all buckets are sorted in one step.
+/// The maximum number of buckets. It is bounded because the samples for all buckets are sorted in
+/// one step.
 const MAX_BUCKETS: usize = 2 << 10;
-/// The number of sampled keys per bucket. With this many, few buckets exceed three times the average size.
+/// The number of sampled keys per bucket. With this many, few buckets exceed three times the
+/// average size.
 const SAMPLES_PER_BUCKET: usize = 4;
 /// Distributing or sorting this many short keys costs one work unit.
 const SORTED_KEYS_PER_UNIT: usize = 4;
@@ -33,7 +41,8 @@ const INSERT_COST: usize = 3;
 /// The lowest bit of a rank is set if the version is a tombstone.
 const DELETED: u64 = 1;
 
-/// The state of an incremental bulk sort that builds the sorted index from the hash table. The table must not change meanwhile.
+/// The state of an incremental bulk sort that builds the sorted index from the hash table. The
+/// table must not change meanwhile.
 #[derive(Debug, Default)]
 pub(in crate::store) struct IndexBuilder {
     /// The buckets, in key order.
@@ -57,15 +66,23 @@ struct SortBucket {
     bound: Box<[u8]>,
     /// The length of the prefix that all keys in the bucket share.
     prefix_len: usize,
-    /// Each version with its rank: the eight key bytes after the shared prefix, with the last bit replaced by the [`DELETED`] flag.
+    /// Each version with its rank: the eight key bytes after the shared prefix, with the last bit
+    /// replaced by the [`DELETED`] flag.
     versions: Vec<(u64, Version)>,
 }
 
 impl Store {
-    /// Drops the sorted index if about `expected_keys` new keys will be added before the first read, and one bulk sort afterwards is cheaper than inserting them. Returns the dropped index, for the caller to free.
+    /// Drops the sorted index if about `expected_keys` new keys will be added before the first
+    /// read, and one bulk sort afterwards is cheaper than inserting them. Returns the dropped
+    /// index, for the caller to free.
     ///
-    /// This happens at most once after the store was cleared. It also requires `min_keys` scattered inserts first, because ascending keys are faster to insert than to sort.
-    pub fn defer_sorted_index(&mut self, expected_keys: usize, min_keys: usize) -> Option<StoreGarbage> {
+    /// This happens at most once after the store was cleared. It also requires `min_keys` scattered
+    /// inserts first, because ascending keys are faster to insert than to sort.
+    pub fn defer_sorted_index(
+        &mut self,
+        expected_keys: usize,
+        min_keys: usize,
+    ) -> Option<StoreGarbage> {
         let is_cheaper = self.sorted_index.get()?.scatter() >= min_keys
             && expected_keys.saturating_mul(INSERT_COST) >= self.len();
         if !is_cheaper || self.keeps_index || !self.retention.pins.is_empty() || self.is_paused() {
@@ -75,7 +92,8 @@ impl Store {
         Some(StoreGarbage { sorted_index: self.sorted_index.take()?, ..StoreGarbage::default() })
     }
 
-    /// Returns whether the sorted index exists, so that ranges can be read without building it first.
+    /// Returns whether the sorted index exists, so that ranges can be read without building it
+    /// first.
     #[must_use]
     pub fn has_sorted_index(&self) -> bool {
         self.sorted_index.get().is_some()
@@ -87,7 +105,8 @@ impl Store {
         self.index_builder.borrow().is_some()
     }
 
-    /// Begins to build the sorted index if it is missing, and prevents it from being deferred again.
+    /// Begins to build the sorted index if it is missing, and prevents it from being deferred
+    /// again.
     pub fn require_sorted_index(&mut self) {
         self.keeps_index = true;
         if !self.has_sorted_index() {
@@ -95,7 +114,8 @@ impl Store {
         }
     }
 
-    /// Continues to build the sorted index until the work meter reaches `pause_at`. Returns true if the build is complete, or none was in progress.
+    /// Continues to build the sorted index until the work meter reaches `pause_at`. Returns true if
+    /// the build is complete, or none was in progress.
     pub fn advance_sort(&mut self, pause_at: u64) -> bool {
         let Some(builder) = self.index_builder.get_mut() else { return true };
         while builder.step(&self.newest, &self.work) {
@@ -111,13 +131,15 @@ impl Store {
     /// Returns the sorted index. If it is missing, builds it first, without pausing.
     pub(in crate::store) fn sorted_index(&self) -> &SortedIndex {
         self.sorted_index.get_or_init(|| {
-            let mut builder = self.index_builder.take().unwrap_or_else(|| IndexBuilder::new(&self.newest));
+            let mut builder =
+                self.index_builder.take().unwrap_or_else(|| IndexBuilder::new(&self.newest));
             while builder.step(&self.newest, &self.work) {}
             builder.index
         })
     }
 
-    /// Returns the sorted index, if it exists, so that the caller can mirror a change of the hash table in it.
+    /// Returns the sorted index, if it exists, so that the caller can mirror a change of the hash
+    /// table in it.
     pub(in crate::store) fn sorted_index_mut(&mut self) -> Option<&mut SortedIndex> {
         if !self.has_sorted_index() {
             // A build in progress would miss the caller's change, so discard it.
@@ -135,21 +157,28 @@ impl IndexBuilder {
         samples.sort_unstable();
 
         let later = Vec::from_iter(samples.into_iter().step_by(SAMPLES_PER_BUCKET).skip(1));
-        let prefix = later.first().zip(later.last()).map(|(first, last)| common_prefix(first, last));
+        let prefix =
+            later.first().zip(later.last()).map(|(first, last)| common_prefix(first, last));
         let mut builder =
             IndexBuilder { prefix: prefix.unwrap_or_default().into(), ..IndexBuilder::default() };
 
-        // Every key between two bounds starts with the common prefix of those bounds, so ranks can skip that prefix.
+        // Every key between two bounds starts with the common prefix of those bounds, so ranks can
+        // skip that prefix.
         let bounds = [&[][..]].into_iter().chain(later.iter().copied());
         for (number, bound) in bounds.enumerate() {
             let prefix_len = later.get(number).map_or(0, |upper| common_prefix(bound, upper).len());
             builder.abbreviated_bounds.push(builder.abbreviate(bound));
-            builder.buckets.push(SortBucket { bound: bound.into(), prefix_len, versions: Vec::new() });
+            builder.buckets.push(SortBucket {
+                bound: bound.into(),
+                prefix_len,
+                versions: Vec::new(),
+            });
         }
         builder
     }
 
-    /// Abbreviates a key to the 16 bytes after the common prefix. A greater key never gives a smaller number, so comparing these usually suffices to find the bucket.
+    /// Abbreviates a key to the 16 bytes after the common prefix. A greater key never gives a
+    /// smaller number, so comparing these usually suffices to find the bucket.
     fn abbreviate(&self, key: &[u8]) -> u128 {
         match key.strip_prefix(&*self.prefix) {
             Some(rest) => u128::from_be_bytes(padded(rest)),
@@ -158,7 +187,8 @@ impl IndexBuilder {
         }
     }
 
-    /// Distributes one segment of the hash table to the buckets or, after the last segment, sorts one bucket. Returns false once the index is complete.
+    /// Distributes one segment of the hash table to the buckets or, after the last segment, sorts
+    /// one bucket. Returns false once the index is complete.
     fn step(&mut self, table: &KeyTable<Version>, meter: &WorkMeter) -> bool {
         if let Some(mut versions) = table.segment(self.next_segment) {
             self.next_segment += 1;
@@ -182,7 +212,8 @@ impl IndexBuilder {
         let search = |version: &&Version| (self.abbreviate(version.key()), 0);
         let mut searches: PrefetchBatch<(u128, usize)> = versions.iter().map(search).collect();
 
-        // Each step of a binary search depends on the previous one. Run the searches for the whole batch in lockstep, so that the CPU can overlap them.
+        // Each step of a binary search depends on the previous one. Run the searches for the whole
+        // batch in lockstep, so that the CPU can overlap them.
         let mut left = self.buckets.len();
         while left > 1 {
             let half = left / 2;

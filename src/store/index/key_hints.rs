@@ -1,21 +1,27 @@
 //! Speeds up the binary search for a new key's position within a chunk of the sorted index.
 //!
-//! Keys are stored behind pointers, so each comparison is a cache miss. A chunk that receives inserts therefore keeps a *hint* for each key: the four bytes after the prefix that all keys in the chunk share, like PostgreSQL's abbreviated keys. Most comparisons then need only the hints. Keys that are appended in ascending order need no search and get no hints.
+//! Keys are stored behind pointers, so each comparison is a cache miss. A chunk that receives
+//! inserts therefore keeps a *hint* for each key: the four bytes after the prefix that all keys in
+//! the chunk share, like PostgreSQL's abbreviated keys. Most comparisons then need only the hints.
+//! Keys that are appended in ascending order need no search and get no hints.
 
-use crate::store::Version;
 use super::sorted_index::{GROWTH_KEYS, SmallKey};
+use crate::store::Version;
 
-/// Abbreviated keys for one chunk of the sorted index, which let a search avoid loading most full keys.
+/// Abbreviated keys for one chunk of the sorted index, which let a search avoid loading most full
+/// keys.
 #[derive(Debug, Default)]
 pub(in crate::store) struct KeyHints {
-    /// The hint of each key in the chunk, or 0 if no search has loaded that key yet. Empty before the first search.
+    /// The hint of each key in the chunk, or 0 if no search has loaded that key yet. Empty before
+    /// the first search.
     values: Vec<u32>,
     /// The prefix that all keys in the chunk share.
     prefix: SmallKey,
 }
 
 impl KeyHints {
-    /// Finds the position for a new key among `versions`, and inserts its hint there. The caller must insert the version at the returned position.
+    /// Finds the position for a new key among `versions`, and inserts its hint there. The caller
+    /// must insert the version at the returned position.
     pub(in crate::store) fn insert(&mut self, versions: &[Version], key: &[u8]) -> usize {
         if self.values.is_empty() || !key.starts_with(&self.prefix) {
             self.update_prefix(versions, key);
@@ -44,7 +50,8 @@ impl KeyHints {
         low
     }
 
-    /// Splits the hints after their chunk was split. Keeps those of `lower`, and returns those of `upper`.
+    /// Splits the hints after their chunk was split. Keeps those of `lower`, and returns those of
+    /// `upper`.
     pub(in crate::store) fn split(&mut self, lower: &[Version], upper: &[Version]) -> KeyHints {
         if self.values.is_empty() {
             return KeyHints::default();
@@ -57,9 +64,11 @@ impl KeyHints {
         other
     }
 
-    /// Recomputes the common prefix of `versions` and `key`. Resets all hints if the prefix has changed, because they are relative to it.
+    /// Recomputes the common prefix of `versions` and `key`. Resets all hints if the prefix has
+    /// changed, because they are relative to it.
     fn update_prefix(&mut self, versions: &[Version], key: &[u8]) {
-        let shared_len = |version: &Version| version.key().iter().zip(key).take_while(|(a, b)| a == b).count();
+        let shared_len =
+            |version: &Version| version.key().iter().zip(key).take_while(|(a, b)| a == b).count();
         let len =
             versions.first().into_iter().chain(versions.last()).map(shared_len).min().unwrap_or(0);
         if self.values.is_empty() || len != self.prefix.len() {
@@ -67,7 +76,8 @@ impl KeyHints {
         }
     }
 
-    /// Returns the hint of `key`: the four bytes after the common prefix, padded with zeros. A greater key never has a smaller hint.
+    /// Returns the hint of `key`: the four bytes after the common prefix, padded with zeros. A
+    /// greater key never has a smaller hint.
     fn hint_of(&self, key: &[u8]) -> u32 {
         let rest = &key[self.prefix.len()..];
         u32::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0)))

@@ -1,4 +1,5 @@
-//! A hash table that is split into many independent segments, so that growing it never rehashes more than a small part.
+//! A hash table that is split into many independent segments, so that growing it never rehashes
+//! more than a small part.
 //!
 //! ```text
 //!  key --foldhash--> hash --its middle bits--> segment --its other bits--> element
@@ -13,13 +14,15 @@ use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
+use super::prefetch::{self, PREFETCH_KEYS, PrefetchBatch};
 use crate::store::StoreGarbage;
-use super::prefetch::{self, PrefetchBatch, PREFETCH_KEYS};
 use crate::store::version::{StateHash, Version};
 
-/// The number of segments. It is small enough for their headers to stay in the CPU cache, and large enough that a segment grows in a fraction of a millisecond with ten million keys.
+/// The number of segments. It is small enough for their headers to stay in the CPU cache, and large
+/// enough that a segment grows in a fraction of a millisecond with ten million keys.
 const SEGMENTS: usize = 2 << 10;
-/// The number of buckets to probe for an occupied one. A segment is usually over 40% full, so this many mostly suffice.
+/// The number of buckets to probe for an occupied one. A segment is usually over 40% full, so this
+/// many mostly suffice.
 const NEARBY_BUCKETS: usize = 4;
 
 /// The hash of a key. It is valid for all tables that have the same seed.
@@ -46,7 +49,8 @@ impl HasKey for Version {
 }
 
 impl<T: HasKey> KeyTable<T> {
-    /// Creates an empty table. `hash_seed` affects only the memory layout. It should be unknown to clients, so that they cannot provoke collisions.
+    /// Creates an empty table. `hash_seed` affects only the memory layout. It should be unknown to
+    /// clients, so that they cannot provoke collisions.
     #[must_use]
     pub fn new(hash_seed: u64) -> KeyTable<T> {
         let segments = Box::new([const { HashTable::new() }; SEGMENTS]);
@@ -73,7 +77,10 @@ impl<T: HasKey> KeyTable<T> {
     }
 
     /// Returns the elements of segment `number`, or `None` if there is no such segment.
-    pub(in crate::store) fn segment(&self, number: usize) -> Option<impl ExactSizeIterator<Item = &T>> {
+    pub(in crate::store) fn segment(
+        &self,
+        number: usize,
+    ) -> Option<impl ExactSizeIterator<Item = &T>> {
         self.segments.get(number).map(HashTable::iter)
     }
 
@@ -84,13 +91,18 @@ impl<T: HasKey> KeyTable<T> {
     }
 
     /// Returns the hashes of the first [`PREFETCH_KEYS`] keys.
-    pub(super) fn hash_batch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> PrefetchBatch<KeyHash> {
+    pub(super) fn hash_batch<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> PrefetchBatch<KeyHash> {
         keys.take(PREFETCH_KEYS).map(|key| self.hash(key)).collect()
     }
 
-    /// Returns the likely element for each hash, and prefetches its bucket. Keys are not compared, because that would load them, so a few elements may belong to other keys.
+    /// Returns the likely element for each hash, and prefetches its bucket. Keys are not compared,
+    /// because that would load them, so a few elements may belong to other keys.
     pub(in crate::store) fn candidates(&self, hashes: &[KeyHash]) -> PrefetchBatch<&T> {
-        let candidate = |&KeyHash(hash): &KeyHash| self.segments[segment_of(hash)].find(hash, |_| true);
+        let candidate =
+            |&KeyHash(hash): &KeyHash| self.segments[segment_of(hash)].find(hash, |_| true);
         hashes
             .iter()
             .filter_map(candidate)
@@ -98,12 +110,15 @@ impl<T: HasKey> KeyTable<T> {
             .collect()
     }
 
-    /// Prefetches the buckets into which new elements with these hashes will be inserted. hashbrown exposes only the addresses of occupied buckets, so this prefetches a nearby one, which is usually in the same cache line.
+    /// Prefetches the buckets into which new elements with these hashes will be inserted. hashbrown
+    /// exposes only the addresses of occupied buckets, so this prefetches a nearby one, which is
+    /// usually in the same cache line.
     pub(super) fn prefetch_vacancies(&self, hashes: &[KeyHash]) {
         for &KeyHash(hash) in hashes {
             let segment = &self.segments[segment_of(hash)];
             let first = hash as usize & segment.num_buckets().saturating_sub(1);
-            if let Some(nearby) = (first..first + NEARBY_BUCKETS).find_map(|at| segment.get_bucket(at))
+            if let Some(nearby) =
+                (first..first + NEARBY_BUCKETS).find_map(|at| segment.get_bucket(at))
             {
                 prefetch::cache_line::<T>(nearby);
             }
@@ -125,18 +140,22 @@ impl<T: HasKey> KeyTable<T> {
         let rehash = |other: &T| self.hasher.hash_one(other.key());
         let segment = &mut self.segments[segment_of(hash)];
         if segment.len() == segment.capacity() {
-            // The segment may grow and rehash all its keys. Load them in a tight loop first, so that their cache misses overlap.
+            // The segment may grow and rehash all its keys. Load them in a tight loop first, so
+            // that their cache misses overlap.
             touch(segment.iter());
         }
         segment.entry(hash, |other| other.key() == key, rehash)
     }
 
-    /// Reserves capacity for a total of `elements` elements. Only empty segments are resized, so nothing is rehashed.
+    /// Reserves capacity for a total of `elements` elements. Only empty segments are resized, so
+    /// nothing is rehashed.
     pub(in crate::store) fn reserve(&mut self, elements: usize) {
         let per_segment = elements / self.segments.len();
         if per_segment > 1 {
-            let small =
-                self.segments.iter_mut().filter(|segment| segment.is_empty() && segment.capacity() < per_segment);
+            let small = self
+                .segments
+                .iter_mut()
+                .filter(|segment| segment.is_empty() && segment.capacity() < per_segment);
             small.for_each(|segment| *segment = HashTable::with_capacity(per_segment));
         }
     }
@@ -146,14 +165,16 @@ impl<T: HasKey> KeyTable<T> {
         let segment = &mut self.segments[segment_of(hash)];
         let (removed, _) = segment.find_entry(hash, |element| element.key() == key).ok()?.remove();
 
-        // Shrink based on the bucket count. `capacity` would hide the waste, because the markers of removed entries lower it.
+        // Shrink based on the bucket count. `capacity` would hide the waste, because the markers of
+        // removed entries lower it.
         if segment.num_buckets() > 4 * (segment.len() + 2) {
             segment.shrink_to(segment.len() * 3 / 2, |other| self.hasher.hash_one(other.key()));
         }
         Some(removed)
     }
 
-    /// Removes all elements. Returns the non-empty segments, so that the caller can free them one by one.
+    /// Removes all elements. Returns the non-empty segments, so that the caller can free them one
+    /// by one.
     pub(in crate::store) fn take_segments(&mut self) -> Vec<HashTable<T>> {
         let filled = self.segments.iter_mut().filter(|segment| !segment.is_empty());
         filled.map(std::mem::take).collect()
@@ -174,7 +195,8 @@ impl KeyTable<Version> {
         self.candidates(&self.hash_batch(keys)).iter().for_each(|version| version.prefetch());
     }
 
-    /// Applies a version published by the store to a worker's shard. A tombstone removes the key, because shards keep no history.
+    /// Applies a version published by the store to a worker's shard. A tombstone removes the key,
+    /// because shards keep no history.
     pub fn apply_change(&mut self, version: Version) {
         let hash = self.hash(version.key());
         match version.is_deleted() {
@@ -212,7 +234,8 @@ fn touch<'a, T: HasKey + 'a>(elements: impl Iterator<Item = &'a T>) {
     black_box(elements.map(|element| element.key().len()).sum::<usize>());
 }
 
-/// Selects a segment by the middle bits of the hash, because hashbrown uses the lowest and the highest bits within the segment.
+/// Selects a segment by the middle bits of the hash, because hashbrown uses the lowest and the
+/// highest bits within the segment.
 fn segment_of(hash: u64) -> usize {
     (hash >> 40) as usize % SEGMENTS
 }

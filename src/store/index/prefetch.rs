@@ -1,4 +1,5 @@
-//! Prefetches the memory of a batch of keys into the CPU cache, before they are read, written or freed.
+//! Prefetches the memory of a batch of keys into the CPU cache, before they are read, written or
+//! freed.
 //!
 //! ```text
 //!   hash ─┬─> bucket of `newest` ──> the newest version
@@ -6,29 +7,35 @@
 //!                                └─> position in the sorted index
 //! ```
 //!
-//! Each arrow is a cache miss that depends on the previous one. Each stage is therefore a separate loop, which issues the prefetches for all keys and waits for none, so that the CPU serves their misses in parallel.
+//! Each arrow is a cache miss that depends on the previous one. Each stage is therefore a separate
+//! loop, which issues the prefetches for all keys and waits for none, so that the CPU serves their
+//! misses in parallel.
 //!
-//! The stages match hashes without comparing keys, so they occasionally prefetch the memory of the wrong key. That costs time, but does not affect correctness.
+//! The stages match hashes without comparing keys, so they occasionally prefetch the memory of the
+//! wrong key. That costs time, but does not affect correctness.
 
 use smallvec::SmallVec;
 
-use crate::store::history::OlderVersions;
 use super::key_table::KeyHash;
+use crate::store::history::OlderVersions;
 use crate::store::{Store, Version};
 use crate::types::{RawCommand, RawCommandIter, Revision};
 
-/// The maximum number of keys in one prefetch batch: about as many loads as a core can have in flight.
+/// The maximum number of keys in one prefetch batch: about as many loads as a core can have in
+/// flight.
 pub const PREFETCH_KEYS: usize = 32;
 /// The size of a cache line on most processors.
 pub(in crate::store) const LINE_BYTES: usize = 64;
 
 pub(in crate::store) type PrefetchBatch<T> = SmallVec<T, PREFETCH_KEYS>;
 
-/// A cursor over validated, encoded commands that prefetches their keys in batches. [`Store::begin_next`] applies the commands one by one.
+/// A cursor over validated, encoded commands that prefetches their keys in batches.
+/// [`Store::begin_next`] applies the commands one by one.
 #[derive(Debug)]
 pub struct PrefetchedCommands<'a> {
     commands: RawCommandIter<'a>,
-    /// The hashes of the prefetched keys in reverse order, so that `pop` yields that of the next command.
+    /// The hashes of the prefetched keys in reverse order, so that `pop` yields that of the next
+    /// command.
     hashes: PrefetchBatch<KeyHash>,
 }
 
@@ -63,7 +70,8 @@ impl Store {
         self.newest.prefetch(keys);
     }
 
-    /// Prefetches the memory for writing the first [`PREFETCH_KEYS`] of `keys`, and returns their hashes.
+    /// Prefetches the memory for writing the first [`PREFETCH_KEYS`] of `keys`, and returns their
+    /// hashes.
     pub(in crate::store) fn prefetch_writes<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
@@ -83,9 +91,11 @@ impl Store {
         hashes
     }
 
-    /// Prefetches the memory for freeing the oldest events, as far as they are before revision `first`.
+    /// Prefetches the memory for freeing the oldest events, as far as they are before revision
+    /// `first`.
     pub(in crate::store) fn prefetch_trim(&self, first: Revision) {
-        // Prefetch two batches ahead. The previous call has already fetched the current batch, so its keys can be hashed below without cache misses.
+        // Prefetch two batches ahead. The previous call has already fetched the current batch, so
+        // its keys can be hashed below without cache misses.
         self.events.iter_from(0).take(2 * PREFETCH_KEYS).for_each(Version::prefetch);
 
         let due = self.events.iter_from(0).take_while(|event| event.revision() < first);
@@ -93,21 +103,29 @@ impl Store {
         OlderVersions::prefetch(&self.older.candidates(&hashes));
     }
 
-    /// Prefetches the memory that [`version_from`](Store::version_from) needs for the keys of the first batch of `events`.
-    pub(in crate::store) fn prefetch_histories<'a>(&self, events: impl Iterator<Item = &'a Version>) {
+    /// Prefetches the memory that [`version_from`](Store::version_from) needs for the keys of the
+    /// first batch of `events`.
+    pub(in crate::store) fn prefetch_histories<'a>(
+        &self,
+        events: impl Iterator<Item = &'a Version>,
+    ) {
         let hashes = self.newest.hash_batch(prefetch_batch(events).iter().map(|event| event.key()));
         self.newest.candidates(&hashes).iter().for_each(|version| version.prefetch());
         self.prefetch_older(&hashes);
     }
 
     /// Prefetches the previous versions of the keys in the first batch of `events`.
-    pub(in crate::store) fn prefetch_replaced<'a>(&self, events: impl Iterator<Item = &'a Version>) {
+    pub(in crate::store) fn prefetch_replaced<'a>(
+        &self,
+        events: impl Iterator<Item = &'a Version>,
+    ) {
         let events = prefetch_batch(events);
         let overwrites = events.iter().filter(|event| event.fields().writes != 1);
         self.prefetch_older(&self.older.hash_batch(overwrites.map(|event| event.key())));
     }
 
-    /// Wraps an iterator of versions so that they are prefetched in batches. For versions later than `revision`, the replaced versions of their keys are prefetched too.
+    /// Wraps an iterator of versions so that they are prefetched in batches. For versions later
+    /// than `revision`, the replaced versions of their keys are prefetched too.
     pub(in crate::store) fn prefetched<'a>(
         &'a self,
         mut versions: impl Iterator<Item = &'a Version>,
@@ -136,7 +154,8 @@ fn prefetch_batch<'a>(versions: impl Iterator<Item = &'a Version>) -> PrefetchBa
     versions.take(PREFETCH_KEYS).inspect(|version| version.prefetch()).collect()
 }
 
-/// Issues a prefetch for the cache line at `address`. Does nothing on architectures other than x86-64 and arm64.
+/// Issues a prefetch for the cache line at `address`. Does nothing on architectures other than
+/// x86-64 and arm64.
 #[inline(always)]
 #[allow(unsafe_code, unused_variables, reason = "stable Rust has no portable prefetch")]
 pub(in crate::store) fn cache_line<T>(address: *const T) {

@@ -1,14 +1,18 @@
-//! Lists the keys that were attached to a lease at one revision, incrementally, while writes continue.
+//! Lists the keys that were attached to a lease at one revision, incrementally, while writes
+//! continue.
 //!
-//! The index of attached keys holds only the newest versions. A search therefore has two phases. It first takes the keys from the index that have not changed since its revision. It then finds the changed keys through the events after that revision.
+//! The index of attached keys holds only the newest versions. A search therefore has two phases. It
+//! first takes the keys from the index that have not changed since its revision. It then finds the
+//! changed keys through the events after that revision.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::VersionByKey;
-use crate::store::{Store, Version, StoreView};
+use crate::store::{Store, StoreView, Version};
 
-/// An incremental search for the keys attached to a lease. The caller must close its view with [`Store::close`].
+/// An incremental search for the keys attached to a lease. The caller must close its view with
+/// [`Store::close`].
 #[derive(Debug)]
 pub struct LeaseKeySearch {
     id: i64,
@@ -62,16 +66,28 @@ impl Store {
     /// Begins a search for the keys that are attached to a lease at the current revision.
     pub fn begin_lease_search(&mut self, id: i64) -> LeaseKeySearch {
         let view = self.open_view(None).expect("the present revision is readable");
-        LeaseKeySearch { id, view, phase: KeySearchPhase::Index(Vec::new()), found: BTreeSet::new(), key_bytes: 0 }
+        LeaseKeySearch {
+            id,
+            view,
+            phase: KeySearchPhase::Index(Vec::new()),
+            found: BTreeSet::new(),
+            key_bytes: 0,
+        }
     }
 
-    /// Continues a search, visiting up to `max_keys` index entries and up to `max_keys` events. Returns whether the search is complete, or `None` if the store has cancelled its view.
-    pub fn advance_lease_search(&self, search: &mut LeaseKeySearch, max_keys: usize) -> Option<bool> {
+    /// Continues a search, visiting up to `max_keys` index entries and up to `max_keys` events.
+    /// Returns whether the search is complete, or `None` if the store has cancelled its view.
+    pub fn advance_lease_search(
+        &self,
+        search: &mut LeaseKeySearch,
+        max_keys: usize,
+    ) -> Option<bool> {
         let revision = self.is_open(&search.view).then(|| search.view.revision())?;
 
         if let KeySearchPhase::Index(start) = &search.phase {
             let mut versions = self.leased_keys_from(search.id, start);
-            let unchanged = versions.by_ref().take(max_keys).filter(|version| version.revision() <= revision);
+            let unchanged =
+                versions.by_ref().take(max_keys).filter(|version| version.revision() <= revision);
             unchanged.for_each(|version| search.add(version));
             let end = self.retention.trimmed_count + self.events.len() as u64;
             search.phase = match versions.next() {
@@ -82,10 +98,12 @@ impl Store {
 
         let KeySearchPhase::Events(numbers) = &mut search.phase else { return Some(false) };
         let events = numbers.by_ref().take(max_keys);
-        let events =
-            events.filter_map(|number| self.events.get((number - self.retention.trimmed_count) as usize));
-        let changed = events.filter_map(|event| self.version_at(self.newest.get(event.key())?, revision));
-        let changed: Vec<_> = changed.filter(|version| version.lease() == Some(search.id)).collect();
+        let events = events
+            .filter_map(|number| self.events.get((number - self.retention.trimmed_count) as usize));
+        let changed =
+            events.filter_map(|event| self.version_at(self.newest.get(event.key())?, revision));
+        let changed: Vec<_> =
+            changed.filter(|version| version.lease() == Some(search.id)).collect();
         let is_complete = numbers.is_empty();
         changed.into_iter().for_each(|version| search.add(version));
         Some(is_complete)

@@ -1,6 +1,9 @@
 //! Tracks which `Lock` and `Campaign` calls depend on the key of a lock or election candidate.
 //!
-//! A retried call uses the same key as the cancelled call before it. If the cancelled call deleted that key, it would remove the retry from the queue. So each call logs a *claim* on the key, and its member logs a *withdrawal* unless the call obtains the lock. The key is deleted with the withdrawal of its last claim.
+//! A retried call uses the same key as the cancelled call before it. If the cancelled call deleted
+//! that key, it would remove the retry from the queue. So each call logs a *claim* on the key, and
+//! its member logs a *withdrawal* unless the call obtains the lock. The key is deleted with the
+//! withdrawal of its last claim.
 //!
 //! ```text
 //!   no key ── Claim ──> claimed ── Withdrawal of the last claim ──> no key
@@ -9,23 +12,31 @@
 //!                      unclaimed: withdrawals do not affect it
 //! ```
 //!
-//! All claims on a key are dropped when a transaction has a put of that key in either branch, because etcd's client libraries take over an existing key with such a transaction.
+//! All claims on a key are dropped when a transaction has a put of that key in either branch,
+//! because etcd's client libraries take over an existing key with such a transaction.
 //!
-//! A claim whose outcome is unknown may reach the log after its withdrawal, and would then never be withdrawn. Such a withdrawal therefore starts a new epoch, and claims of earlier epochs are ignored. Calls that are still waiting log their claims again.
+//! A claim whose outcome is unknown may reach the log after its withdrawal, and would then never be
+//! withdrawn. Such a withdrawal therefore starts a new epoch, and claims of earlier epochs are
+//! ignored. Calls that are still waiting log their claims again.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::store::work_meter::VISIT_BYTES;
-use crate::store::{ApplyOutcome, CommandEffect, VersionFields, StateHash, Store, Version};
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::types::{LockClaim, ClaimSnapshotPart, Command, StoreFormat, StoredClaim, Revision, UserId, ClaimWithdrawal};
+use crate::store::work_meter::VISIT_BYTES;
+use crate::store::{ApplyOutcome, CommandEffect, StateHash, Store, Version, VersionFields};
+use crate::types::{
+    ClaimSnapshotPart, ClaimWithdrawal, Command, LockClaim, Revision, StoreFormat, StoredClaim,
+    UserId,
+};
 
-/// The maximum number of claims on one key. One more drops all claims, and the key then stays until its lease ends.
+/// The maximum number of claims on one key. One more drops all claims, and the key then stays until
+/// its lease ends.
 const MAX_KEY_CLAIMS: usize = 1 << 16;
-/// The maximum number of claims in one snapshot part. With the longest keys, such a part fills half a frame.
+/// The maximum number of claims in one snapshot part. With the longest keys, such a part fills half
+/// a frame.
 const MAX_PART_CLAIMS: usize = 256;
 /// The memory overhead of a claimed key, excluding the key's bytes.
 const KEY_OVERHEAD_BYTES: usize = 112;
@@ -63,7 +74,8 @@ impl LockClaims {
         }
     }
 
-    /// Drops the claims on each key that a transaction puts in either branch. The client has taken such a key over, so a later withdrawal must not delete it.
+    /// Drops the claims on each key that a transaction puts in either branch. The client has taken
+    /// such a key over, so a later withdrawal must not delete it.
     pub(in crate::store) fn drop_taken_over(&mut self, command: &Command) {
         let Command::Txn(txn) = command else { return };
         for operation in txn.success.iter().chain(&txn.failure) {
@@ -82,7 +94,8 @@ impl LockClaims {
         self.by_key.pop_last().is_some()
     }
 
-    /// Splits the claims into parts for a snapshot. An epoch above 0 needs a part even if there are no claims.
+    /// Splits the claims into parts for a snapshot. An epoch above 0 needs a part even if there are
+    /// no claims.
     pub(in crate::store) fn snapshot_parts(&self) -> Vec<ClaimSnapshotPart> {
         let all = self.by_key.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (key, *id)));
         let mut all = all.map(|(key, id)| StoredClaim { key: key.clone(), id }).peekable();
@@ -94,7 +107,8 @@ impl LockClaims {
         parts
     }
 
-    /// Returns the hash of all claims and the epoch. Until claims are used it is zero, and so does not change the store's hash.
+    /// Returns the hash of all claims and the epoch. Until claims are used it is zero, and so does
+    /// not change the store's hash.
     pub(in crate::store) fn state_hash(&self) -> StateHash {
         let claims = self.by_key.iter().map(|(key, ids)| {
             let key = Version::new(&VersionFields::tombstone(key, Revision(0)));
@@ -117,7 +131,8 @@ impl Store {
         self.leases.claims.epoch
     }
 
-    /// Loads lock claims from a snapshot. The keys must be loaded first, because claims on missing keys are dropped.
+    /// Loads lock claims from a snapshot. The keys must be loaded first, because claims on missing
+    /// keys are dropped.
     pub fn load_claims(&mut self, ClaimSnapshotPart { epoch, claims }: &ClaimSnapshotPart) {
         self.leases.claims.epoch = *epoch;
         for StoredClaim { key, id } in claims {
@@ -126,7 +141,8 @@ impl Store {
         }
     }
 
-    /// Applies a claim: runs the transaction that creates its key, and records the claim's id. A claim from an earlier epoch is ignored, with the effect `Unchanged`.
+    /// Applies a claim: runs the transaction that creates its key, and records the claim's id. A
+    /// claim from an earlier epoch is ignored, with the effect `Unchanged`.
     pub(in crate::store) fn claim(&mut self, claim: &LockClaim) -> ApplyOutcome {
         // Formats before `LOCK_CLAIMS` have no claims, but a faulty peer may have logged one.
         if self.format < StoreFormat::LOCK_CLAIMS || claim.epoch < self.claim_epoch() {
@@ -139,7 +155,8 @@ impl Store {
 
         // A key that existed without claims stays unclaimed, so that no withdrawal can delete it.
         if applied.result.is_ok() && (is_new || !ids.is_empty()) {
-            // A claim that obtained the lock is never withdrawn. The key then stays regardless of its other claims, so they are dropped.
+            // A claim that obtained the lock is never withdrawn. The key then stays regardless of
+            // its other claims, so they are dropped.
             let is_granted = claim.granted.is_some_and(|id| ids.binary_search(&id).is_ok());
             let is_unclaimed = is_granted || ids.len() >= MAX_KEY_CLAIMS;
             ids = if is_unclaimed { ClaimIds::new() } else { with_id(ids, claim.id) };
@@ -149,8 +166,12 @@ impl Store {
         applied
     }
 
-    /// Removes a claim, and deletes its key if that was the only claim. A repeated withdrawal has no effect.
-    pub(in crate::store) fn withdraw(&mut self, ClaimWithdrawal { key, id, min_epoch }: ClaimWithdrawal) -> ApplyOutcome {
+    /// Removes a claim, and deletes its key if that was the only claim. A repeated withdrawal has
+    /// no effect.
+    pub(in crate::store) fn withdraw(
+        &mut self,
+        ClaimWithdrawal { key, id, min_epoch }: ClaimWithdrawal,
+    ) -> ApplyOutcome {
         if self.format < StoreFormat::LOCK_CLAIMS {
             return self.finish_unchanged();
         }
@@ -169,7 +190,8 @@ impl Store {
         self.finish_unchanged()
     }
 
-    /// Stores the claims on a key, unless the key is missing or has no lease. A salvage may have lost the key.
+    /// Stores the claims on a key, unless the key is missing or has no lease. A salvage may have
+    /// lost the key.
     fn set_claims(&mut self, key: &[u8], ids: ClaimIds) {
         self.work.charge(size_of_val(&ids[..]) / VISIT_BYTES);
         if self.get(key).is_some_and(|version| version.lease().is_some()) {

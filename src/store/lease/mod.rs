@@ -1,6 +1,8 @@
 //! Grants, renews and expires leases, and tracks the keys that are attached to them.
 //!
-//! Apply must be deterministic, so it reads no clock. Instead, the leader logs the elapsed time in `Tick` commands (`replica/apply/lease_clock.rs`), and all members expire the same leases at the same log position.
+//! Apply must be deterministic, so it reads no clock. Instead, the leader logs the elapsed time in
+//! `Tick` commands (`replica/apply/lease_clock.rs`), and all members expire the same leases at the
+//! same log position.
 //!
 //! ```text
 //!   Grant, Renew ──> renewed ── next Tick ──> running ── Tick after the TTL, Revoke ──> keys deleted
@@ -8,36 +10,48 @@
 //!                       +──────── Renew ─────────+
 //! ```
 //!
-//! The TTL starts at the first tick after a grant or renewal. The leader measured that tick after the client had sent its request, so a lease never expires earlier than the client expects.
+//! The TTL starts at the first tick after a grant or renewal. The leader measured that tick after
+//! the client had sent its request, so a lease never expires earlier than the client expects.
 //!
-//! Because renewals are in the log, any member can answer questions about a lease without the leader, and an election neither shortens nor restarts a TTL. The cost is one disk write per batch of renewals, and one every five seconds while any lease exists.
+//! Because renewals are in the log, any member can answer questions about a lease without the
+//! leader, and an election neither shortens nor restarts a TTL. The cost is one disk write per
+//! batch of renewals, and one every five seconds while any lease exists.
 
+pub(super) mod key_search;
 pub(super) mod lock_claims;
 pub(super) mod owners;
-pub(super) mod key_search;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use super::txn::DELETE_STEP_KEYS;
+use super::{
+    ApplyOutcome, CommandEffect, PausedCommand, StateHash, Store, StoreError, Version,
+    VersionFields,
+};
+use crate::types::{
+    Lease, LeaseCommand, LeaseOwnerSection, MAX_KEY_BYTES, Revision, StoreFormat, UserId,
+};
 use lock_claims::LockClaims;
 use owners::LeaseOwners;
-use super::txn::DELETE_STEP_KEYS;
-use super::{ApplyOutcome, CommandEffect, VersionFields, PausedCommand, StateHash, Store, StoreError, Version};
-use crate::types::{StoreFormat, Lease, LeaseCommand, MAX_KEY_BYTES, LeaseOwnerSection, Revision, UserId};
 
-/// The sentinel expiry time of a lease that was granted or renewed since the last tick. Its TTL starts at the next tick.
+/// The sentinel expiry time of a lease that was granted or renewed since the last tick. Its TTL
+/// starts at the next tick.
 const RENEWED: u64 = u64::MAX;
-/// The sentinel expiry time of a lease that is being revoked. It sorts first, and counts as already expired.
+/// The sentinel expiry time of a lease that is being revoked. It sorts first, and counts as already
+/// expired.
 const REVOKED: u64 = 0;
-/// The memory of one lease: its entries in the indexes by id and by expiry, and the copy that a running snapshot holds.
+/// The memory of one lease: its entries in the indexes by id and by expiry, and the copy that a
+/// running snapshot holds.
 pub const LEASE_BYTES: usize = 128;
 /// The memory of one entry in the index of keys attached to leases.
 const ATTACHED_BYTES: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaseTable {
-    /// The lease clock: the sum of all ticks. Its origin differs between members, so only differences are meaningful.
+    /// The lease clock: the sum of all ticks. Its origin differs between members, so only
+    /// differences are meaningful.
     time_ms: u64,
     by_id: BTreeMap<i64, LeaseLifetime>,
     by_expiry: BTreeSet<(u64, i64)>,
@@ -47,7 +61,8 @@ pub(super) struct LeaseTable {
     in_use_count: usize,
     /// The number of leases that have expired since this process started.
     expired_count: u64,
-    /// The leases that expired since the last call of [`take_expiries`](Store::take_expiries), or `None` if they are not being collected.
+    /// The leases that expired since the last call of [`take_expiries`](Store::take_expiries), or
+    /// `None` if they are not being collected.
     expiries: Option<Vec<ExpiredLease>>,
     pub(super) claims: LockClaims,
     pub(super) owners: LeaseOwners,
@@ -86,7 +101,8 @@ impl LeaseTable {
         }
     }
 
-    /// Removes a replaced or deleted version from the index of attached keys, and drops the lock claims on its key.
+    /// Removes a replaced or deleted version from the index of attached keys, and drops the lock
+    /// claims on its key.
     pub(super) fn detach(&mut self, version: &Version) {
         if let Some(id) = version.lease() {
             self.claims.take(version.key());
@@ -95,7 +111,8 @@ impl LeaseTable {
         }
     }
 
-    /// Adjusts the key count of a lease. An imported or salvaged key may predate its lease and be missing from the count, so the subtraction saturates.
+    /// Adjusts the key count of a lease. An imported or salvaged key may predate its lease and be
+    /// missing from the count, so the subtraction saturates.
     fn adjust_key_count(&mut self, id: i64, change: i32) {
         let Some(LeaseLifetime { key_count: keys, .. }) = self.by_id.get_mut(&id) else { return };
         self.in_use_count -= usize::from(*keys > 0);
@@ -110,15 +127,21 @@ impl LeaseTable {
             + self.owners.memory_bytes()
     }
 
-    /// Removes and returns all leases, before a snapshot is loaded. The lease clock advances by 1 ms, so that its observers notice a change: the snapshot may include ticks.
+    /// Removes and returns all leases, before a snapshot is loaded. The lease clock advances by 1
+    /// ms, so that its observers notice a change: the snapshot may include ticks.
     pub(super) fn clear(&mut self) -> LeaseTable {
         std::mem::replace(
             self,
-            LeaseTable { time_ms: self.time_after(1), expired_count: self.expired_count, ..LeaseTable::default() },
+            LeaseTable {
+                time_ms: self.time_after(1),
+                expired_count: self.expired_count,
+                ..LeaseTable::default()
+            },
         )
     }
 
-    /// Frees one entry of each index, after the store was cleared. Returns false if nothing was left.
+    /// Frees one entry of each index, after the store was cleared. Returns false if nothing was
+    /// left.
     pub(super) fn free_one(&mut self) -> bool {
         self.by_expiry.pop_last();
         self.by_id.pop_last().is_some()
@@ -141,7 +164,8 @@ impl LeaseTable {
         self.by_expiry.insert((expires_ms, id))
     }
 
-    /// Returns the lease time `duration_ms` from now, capped so that it cannot collide with `RENEWED`.
+    /// Returns the lease time `duration_ms` from now, capped so that it cannot collide with
+    /// `RENEWED`.
     fn time_after(&self, duration_ms: u64) -> u64 {
         self.time_ms.saturating_add(duration_ms).min(RENEWED / 2)
     }
@@ -172,13 +196,15 @@ impl Store {
         positive.chain(negative).map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
     }
 
-    /// Returns the name of the user that requested a lease, if it was granted while access control was on.
+    /// Returns the name of the user that requested a lease, if it was granted while access control
+    /// was on.
     #[must_use]
     pub fn lease_owner(&self, id: i64) -> Option<&str> {
         self.leases.owners.owner_of(id)
     }
 
-    /// Returns the number of leases that a user owns. While access control is off, all leases count as the caller's.
+    /// Returns the number of leases that a user owns. While access control is off, all leases count
+    /// as the caller's.
     #[must_use]
     pub fn leases_held_by(&self, user: UserId) -> usize {
         let name = self.auth.name_of(user).filter(|_| self.auth.is_enabled());
@@ -197,7 +223,8 @@ impl Store {
         self.leases.by_expiry.iter().map(|(_, id)| *id)
     }
 
-    /// Returns the keys attached to a lease, in key order. The changes of a paused command are included.
+    /// Returns the keys attached to a lease, in key order. The changes of a paused command are
+    /// included.
     pub fn leased_keys(&self, id: i64) -> impl Iterator<Item = &Version> {
         self.leased_keys_from(id, &[])
     }
@@ -208,7 +235,8 @@ impl Store {
         id: i64,
         key: &[u8],
     ) -> impl Iterator<Item = &Version> + use<'_> {
-        // `key` may be a range end that exceeds the maximum key length, which `Version::new` rejects. Search for the keys after its truncated form instead.
+        // `key` may be a range end that exceeds the maximum key length, which `Version::new`
+        // rejects. Search for the keys after its truncated form instead.
         let start = &key[..key.len().min(MAX_KEY_BYTES)];
         let first = (id, VersionByKey(Version::new(&VersionFields::tombstone(start, Revision(0)))));
         let first = if start == key { Bound::Included(first) } else { Bound::Excluded(first) };
@@ -231,7 +259,8 @@ impl Store {
         self.leases.expired_count
     }
 
-    /// Takes the leases that expired since the last call. Later expiries are recorded only if `collects` is true.
+    /// Takes the leases that expired since the last call. Later expiries are recorded only if
+    /// `collects` is true.
     pub fn take_expiries(&mut self, collects: bool) -> Vec<ExpiredLease> {
         std::mem::replace(&mut self.leases.expiries, collects.then(Vec::new)).unwrap_or_default()
     }
@@ -241,7 +270,8 @@ impl Store {
         leases.iter().for_each(|lease| self.leases.insert(*lease));
     }
 
-    /// Loads lease owners from a snapshot, after the leases. Entries for missing leases are skipped, because a salvage may have lost the lease.
+    /// Loads lease owners from a snapshot, after the leases. Entries for missing leases are
+    /// skipped, because a salvage may have lost the lease.
     pub(super) fn load_owners(&mut self, part: &LeaseOwnerSection) {
         let LeaseTable { by_id, owners, .. } = &mut self.leases;
         for owner in &part.owners {
@@ -251,7 +281,9 @@ impl Store {
     }
 
     pub(super) fn lease_hash(&self) -> StateHash {
-        let numbers = |lease: Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(RENEWED)];
+        let numbers = |lease: Lease| {
+            [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(RENEWED)]
+        };
         let keys = self.leases.keys.iter().map(|(_, key)| key.0.state_hash());
         let leases = self.leases().map(|lease| StateHash::of(&numbers(lease)));
         leases.chain(keys).chain([self.leases.claims.state_hash()]).sum()
@@ -266,7 +298,8 @@ impl Store {
     ) -> Option<ApplyOutcome> {
         self.work.charge(1);
         let result = match command {
-            // Formats before `LEASES` have no leases, but a faulty peer may have logged the command.
+            // Formats before `LEASES` have no leases, but a faulty peer may have logged the
+            // command.
             _ if self.format < StoreFormat::LEASES => Err(StoreError::LeaseNotFound),
             LeaseCommand::Grant { id, .. } if self.lease(id).is_some() => {
                 Err(StoreError::LeaseExists)
@@ -299,8 +332,13 @@ impl Store {
 
     /// Removes the expired and revoked leases, and deletes their keys. Returns `None` if it paused.
     ///
-    /// For a revoke, `revoked_at` is the store's revision before the command. For a tick it is `None`, and the TTLs of the renewed leases are started too.
-    pub(super) fn sweep_leases(&mut self, revoked_at: Option<Revision>, pause_at: u64) -> Option<ApplyOutcome> {
+    /// For a revoke, `revoked_at` is the store's revision before the command. For a tick it is
+    /// `None`, and the TTLs of the renewed leases are started too.
+    pub(super) fn sweep_leases(
+        &mut self,
+        revoked_at: Option<Revision>,
+        pause_at: u64,
+    ) -> Option<ApplyOutcome> {
         let is_tick = revoked_at.is_none();
         while self.work() < pause_at {
             let leases = &mut self.leases;
@@ -309,7 +347,10 @@ impl Store {
             {
                 self.continue_revoke(id, DELETE_STEP_KEYS.min(self.work.remaining(pause_at)));
             } else if is_tick && let Some(&(RENEWED, id)) = leases.by_expiry.last() {
-                leases.reschedule(id, leases.time_after(leases.by_id[&id].ttl_s.saturating_mul(1000)));
+                leases.reschedule(
+                    id,
+                    leases.time_after(leases.by_id[&id].ttl_s.saturating_mul(1000)),
+                );
             } else {
                 let had_no_keys = revoked_at == Some(self.revision);
                 return Some(self.finish(Ok(if had_no_keys {
@@ -324,9 +365,14 @@ impl Store {
         None
     }
 
-    /// Deletes up to `max_keys` keys of lease `id`, which must be the first to expire. After its last key, removes the lease. All its keys are deleted at one revision.
+    /// Deletes up to `max_keys` keys of lease `id`, which must be the first to expire. After its
+    /// last key, removes the lease. All its keys are deleted at one revision.
     fn continue_revoke(&mut self, id: i64, max_keys: usize) {
-        debug_assert_eq!(self.leases.by_expiry.first().map(|(_, first)| *first), Some(id), "leases end in order of expiry");
+        debug_assert_eq!(
+            self.leases.by_expiry.first().map(|(_, first)| *first),
+            Some(id),
+            "leases end in order of expiry"
+        );
 
         let at = self.next_revision();
         let delete = |old: &Version| Version::new(&VersionFields::tombstone(old.key(), at));

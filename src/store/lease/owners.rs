@@ -1,13 +1,16 @@
-//! Records which user requested each lease, so that the leases per user can be limited, and root can see who owns a lease.
+//! Records which user requested each lease, so that the leases per user can be limited, and root
+//! can see who owns a lease.
 //!
-//! Ownership neither grants nor restricts any permission. The recorded name is kept even after the user is deleted.
+//! Ownership neither grants nor restricts any permission. The recorded name is kept even after the
+//! user is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::types::{LeaseOwner, LeaseOwnerSection};
 
-/// The memory of one owned lease: its entries in both maps, and the copy that a running snapshot holds.
+/// The memory of one owned lease: its entries in both maps, and the copy that a running snapshot
+/// holds.
 const OWNED_BYTES: usize = 64;
 /// The memory of one owner, assuming the longest allowed name.
 const OWNER_BYTES: usize = 768;
@@ -25,8 +28,10 @@ pub(in crate::store) struct LeaseOwners {
 impl LeaseOwners {
     pub(in crate::store) fn insert(&mut self, id: i64, name: &str) {
         self.remove(id);
-        let name =
-            self.by_name.get_key_value(name).map_or_else(|| name.into(), |(existing, _)| Arc::clone(existing));
+        let name = self
+            .by_name
+            .get_key_value(name)
+            .map_or_else(|| name.into(), |(existing, _)| Arc::clone(existing));
         self.by_name.entry(Arc::clone(&name)).or_default().insert(id);
         self.by_lease.insert(id, name);
     }
@@ -53,7 +58,8 @@ impl LeaseOwners {
         self.by_lease.len() * OWNED_BYTES + self.by_name.len() * OWNER_BYTES
     }
 
-    /// Frees the entry of one lease, after the store was cleared. Returns false if nothing was left.
+    /// Frees the entry of one lease, after the store was cleared. Returns false if nothing was
+    /// left.
     pub(in crate::store) fn free_one(&mut self) -> bool {
         let last = self.by_lease.last_key_value().map(|(id, _)| *id);
         last.inspect(|id| self.remove(*id)).is_some()

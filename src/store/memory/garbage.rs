@@ -3,15 +3,16 @@
 use hashbrown::HashTable;
 
 use crate::store::Version;
-use crate::store::index::event_index::EventIndex;
 use crate::store::history::OlderVersions;
-use crate::store::lease::LeaseTable;
-use crate::store::index::sorted_index::SortedIndex;
-use crate::store::index::block_deque::BlockDeque;
-use crate::store::index::index_builder::IndexBuilder;
 use crate::store::history::pinned_versions::{self, PinnedVersions};
+use crate::store::index::block_deque::BlockDeque;
+use crate::store::index::event_index::EventIndex;
+use crate::store::index::index_builder::IndexBuilder;
+use crate::store::index::sorted_index::SortedIndex;
+use crate::store::lease::LeaseTable;
 
-/// The former contents of a cleared store. Freeing millions of versions at once would block the executor, so the caller frees them in small steps.
+/// The former contents of a cleared store. Freeing millions of versions at once would block the
+/// executor, so the caller frees them in small steps.
 #[derive(Debug, Default)]
 pub struct StoreGarbage {
     pub(in crate::store) newest: Vec<HashTable<Version>>,

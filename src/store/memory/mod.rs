@@ -1,23 +1,26 @@
 //! Accounts for the memory that the store uses, and defragments that memory.
 
 pub(super) mod garbage;
-pub(super) mod slab_pool;
 pub(super) mod shared_block;
+pub(super) mod slab_pool;
 
-use super::work_meter::VISIT_BYTES;
 use super::index::sorted_index::PositionHint;
 use super::quotas::PrefixQuotas;
+use super::work_meter::VISIT_BYTES;
 use super::{Store, Version};
 
 /// The memory that each key takes in the hash table and the sorted index together.
 pub const INDEX_BYTES: usize = 24;
-/// The memory of a delete, excluding the key's bytes: the tombstone, its event, and an entry in the table of replaced versions.
+/// The memory of a delete, excluding the key's bytes: the tombstone, its event, and an entry in the
+/// table of replaced versions.
 const DELETE_BYTES: usize = 72;
-/// The typical size of a version in a snapshot, excluding its key and value. Few versions need more.
+/// The typical size of a version in a snapshot, excluding its key and value. Few versions need
+/// more.
 const SNAPSHOT_OVERHEAD_BYTES: usize = 32;
 /// Frame padding adds at most `1 / PADDING_PARTS` to the size of a snapshot.
 const PADDING_DIVISOR: usize = 64;
-/// The number of keys that one defragmentation step visits. The allocator first reuses the last 200 freed allocations of a size, so a step must move many more than that to fill any gaps.
+/// The number of keys that one defragmentation step visits. The allocator first reuses the last 200
+/// freed allocations of a size, so a step must move many more than that to fill any gaps.
 const DEFRAG_STEP_KEYS: usize = 2 << 10;
 /// The maximum number of bytes that one defragmentation step copies.
 const DEFRAG_STEP_BYTES: usize = 2 << 20;
@@ -62,7 +65,8 @@ impl Store {
         self.sizes.payload_bytes
     }
 
-    /// Returns the memory used by the current state without its history: keys, values, leases, users and quotas.
+    /// Returns the memory used by the current state without its history: keys, values, leases,
+    /// users and quotas.
     #[must_use]
     pub fn present_bytes(&self) -> usize {
         self.sizes.allocated_bytes
@@ -78,7 +82,8 @@ impl Store {
         self.retention.history_bytes
     }
 
-    /// Returns the memory of the versions that are kept only for running snapshots and backups. Concurrent ones mostly pin the same versions, so this is their maximum and not their sum.
+    /// Returns the memory of the versions that are kept only for running snapshots and backups.
+    /// Concurrent ones mostly pin the same versions, so this is their maximum and not their sum.
     #[must_use]
     pub fn pinned_bytes(&self) -> usize {
         self.retention.pinned_versions.values().map(|pinned| pinned.bytes).max().unwrap_or(0)
@@ -103,7 +108,8 @@ impl Store {
         bytes + bytes / PADDING_DIVISOR
     }
 
-    /// Returns the additional memory that deleting all keys would need for tombstones, until the delete is compacted.
+    /// Returns the additional memory that deleting all keys would need for tombstones, until the
+    /// delete is compacted.
     #[must_use]
     pub fn delete_all_bytes(&self) -> usize {
         self.sizes.key_bytes / 4 * 5 + self.len() * DELETE_BYTES
@@ -115,7 +121,9 @@ impl Store {
         self.retention.recorded_bytes - self.retention.history_bytes
     }
 
-    /// Copies a batch of versions, from key `start` on, to new allocations. The copies fill the gaps that freed values left, so that whole pages become free. Returns the key at which to continue, or `None` after the last key.
+    /// Copies a batch of versions, from key `start` on, to new allocations. The copies fill the
+    /// gaps that freed values left, so that whole pages become free. Returns the key at which to
+    /// continue, or `None` after the last key.
     ///
     /// # Panics
     /// When a command is paused.
@@ -130,8 +138,10 @@ impl Store {
                 next = Some(old.key().to_vec());
                 break;
             }
-            // Skip a version whose event a snapshot may have pinned: the old allocation would not be freed.
-            let is_pinned = self.retention.pinned_versions.values().any(|pinned| pinned.has_event_of(old));
+            // Skip a version whose event a snapshot may have pinned: the old allocation would not
+            // be freed.
+            let is_pinned =
+                self.retention.pinned_versions.values().any(|pinned| pinned.has_event_of(old));
             if !old.is_deleted() && old.memory_bytes() <= slab_pool::MAX_BYTES && !is_pinned {
                 bytes += old.memory_bytes();
                 moves.push((old.clone(), old.reallocated()));
@@ -144,7 +154,9 @@ impl Store {
         next
     }
 
-    /// Replaces `old`, the newest version of its key, with the copy `new` in all indexes. Does nothing if the event of `old` is not among the first `DEFRAG_STEP_KEYS` events of its revision, because searching further would take too long.
+    /// Replaces `old`, the newest version of its key, with the copy `new` in all indexes. Does
+    /// nothing if the event of `old` is not among the first `DEFRAG_STEP_KEYS` events of its
+    /// revision, because searching further would take too long.
     pub(super) fn relocate(&mut self, old: &Version, new: Version) {
         self.work.charge(1 + new.payload_bytes() / VISIT_BYTES);
 

@@ -1,6 +1,8 @@
-//! A reference-counted, immutable byte string with a 64-bit header, in one allocation from the [`slab_pool`].
+//! A reference-counted, immutable byte string with a 64-bit header, in one allocation from the
+//! [`slab_pool`].
 //!
-//! It works like an `Arc<[u8]>`, but is only one pointer wide and does not need the global allocator. Each version of a key is stored in one such block.
+//! It works like an `Arc<[u8]>`, but is only one pointer wide and does not need the global
+//! allocator. Each version of a key is stored in one such block.
 #![allow(unsafe_code, reason = "the shared pointers of libraries use only the global allocator")]
 
 use std::fmt;
@@ -26,7 +28,8 @@ unsafe impl Send for SharedBlock {}
 unsafe impl Sync for SharedBlock {}
 
 impl SharedBlock {
-    /// Allocates a block with the concatenation of `parts`, followed by the bytes that `trailer` computes from that concatenation, such as a checksum.
+    /// Allocates a block with the concatenation of `parts`, followed by the bytes that `trailer`
+    /// computes from that concatenation, such as a checksum.
     pub(in crate::store) fn new<const N: usize>(
         header: u64,
         parts: &[&[u8]],
@@ -37,7 +40,8 @@ impl SharedBlock {
         let (memory, slab) = slab_pool::allocate(size_of::<BlockHead>() + len);
         let head = memory.cast::<BlockHead>();
 
-        // SAFETY: the memory is new, aligned, and large enough for the head and `len` bytes. `trailer` sees only bytes that were already written.
+        // SAFETY: the memory is new, aligned, and large enough for the head and `len` bytes.
+        // `trailer` sees only bytes that were already written.
         unsafe {
             head.write(BlockHead { ref_count: AtomicUsize::new(1), len: short_len, slab, header });
             let start = head.add(1).cast::<u8>().as_ptr();

@@ -1,10 +1,17 @@
 //! A slab allocator for versions of 1 to 32 KiB, with finer size classes than jemalloc.
 //!
-//! jemalloc has four size classes between two powers of two, so it rounds a 4 KiB value and its key up by a quarter. This pool has sixteen. It divides slabs from jemalloc into slots of one size, fills the lowest-numbered slabs first so that the others can drain, and returns an empty slab at once.
+//! jemalloc has four size classes between two powers of two, so it rounds a 4 KiB value and its key
+//! up by a quarter. This pool has sixteen. It divides slabs from jemalloc into slots of one size,
+//! fills the lowest-numbered slabs first so that the others can drain, and returns an empty slab at
+//! once.
 //!
-//! The slabs come from a dedicated arena. A store that keeps history grows with every write. In a shared arena it would take the pages that the log and network buffers have just freed, and those buffers would then have to fault in new pages one by one.
+//! The slabs come from a dedicated arena. A store that keeps history grows with every write. In a
+//! shared arena it would take the pages that the log and network buffers have just freed, and those
+//! buffers would then have to fault in new pages one by one.
 //!
-//! Large allocation sizes depend on jemalloc's page size, which is 4 KiB on x86-64 and 64 KiB on arm64, regardless of the kernel's page size. Members may therefore report different memory usage for the same data.
+//! Large allocation sizes depend on jemalloc's page size, which is 4 KiB on x86-64 and 64 KiB on
+//! arm64, regardless of the kernel's page size. Members may therefore report different memory usage
+//! for the same data.
 #![allow(unsafe_code, reason = "the pool hands out raw memory")]
 #![allow(unexpected_cfgs, reason = "tests/faults/sanitizer/run sets `asan`")]
 
@@ -28,7 +35,8 @@ const CLASSES_PER_DOUBLING: usize = 16;
 const MIN_SLAB_BYTES: usize = 128 << 10;
 /// At most `1 / UNUSED_SHARE` of a slab is left over after it is divided into slots.
 const WASTE_DIVISOR: usize = 32;
-/// A size class with this many slabs will probably fill the next one too, so new slabs are pre-faulted.
+/// A size class with this many slabs will probably fill the next one too, so new slabs are
+/// pre-faulted.
 const PREFAULT_MIN_SLABS: usize = 16;
 const MAX_SLOTS: usize = u128::BITS as usize;
 const ALIGN_BYTES: usize = align_of::<u64>();
@@ -43,7 +51,8 @@ static POOL: [Mutex<SizeClass>; CLASSES] =
 static ARENA_FLAGS: LazyLock<c_int> = LazyLock::new(|| {
     let mut arena: c_uint = 0;
     let mut len = size_of_val(&arena);
-    // SAFETY: the name is NUL-terminated, and `arenas.create` writes one C `unsigned`, which is the type of `arena`.
+    // SAFETY: the name is NUL-terminated, and `arenas.create` writes one C `unsigned`, which is the
+    // type of `arena`.
     let error = unsafe {
         mallctl(c"arenas.create".as_ptr(), (&raw mut arena).cast(), &raw mut len, null_mut(), 0)
     };
@@ -73,7 +82,8 @@ pub(super) fn rounded_size(bytes: usize) -> usize {
     if bytes > MAX_BYTES {
         return allocator_size(bytes);
     }
-    // jemalloc's small size classes do not depend on the page size, so compute the size here and avoid calling `nallocx`.
+    // jemalloc's small size classes do not depend on the page size, so compute the size here and
+    // avoid calling `nallocx`.
     let steps = if is_pooled(bytes) { CLASSES_PER_DOUBLING } else { 4 };
     let mask = (bytes.next_power_of_two() / 2 / steps).max(16) - 1;
     (bytes + mask) & !mask
@@ -117,10 +127,12 @@ pub(in crate::store) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
 /// Frees an allocation, and returns its slab to jemalloc if that is now empty.
 ///
 /// # Safety
-/// [`allocate`] must have returned `memory` and `number` for `bytes`, and nothing may use it any more.
+/// [`allocate`] must have returned `memory` and `number` for `bytes`, and nothing may use it any
+/// more.
 pub(in crate::store) unsafe fn free(memory: NonNull<u8>, number: u32, bytes: usize) {
     if !is_pooled(bytes) {
-        // SAFETY: the caller guarantees that `allocate` returned `memory` for this size, so it came from the global allocator with this layout.
+        // SAFETY: the caller guarantees that `allocate` returned `memory` for this size, so it came
+        // from the global allocator with this layout.
         return unsafe { alloc::dealloc(memory.as_ptr(), layout(bytes)) };
     }
 
@@ -151,11 +163,13 @@ fn is_pooled(bytes: usize) -> bool {
 fn lock_class(bytes: usize) -> MutexGuard<'static, SizeClass> {
     debug_assert!(is_pooled(bytes), "the pool has no class for this size");
     let doublings = ((bytes - 1) / MIN_BYTES).ilog2() as usize;
-    let step = (bytes - 1) / ((MIN_BYTES << doublings) / CLASSES_PER_DOUBLING) - CLASSES_PER_DOUBLING;
+    let step =
+        (bytes - 1) / ((MIN_BYTES << doublings) / CLASSES_PER_DOUBLING) - CLASSES_PER_DOUBLING;
     POOL[doublings * CLASSES_PER_DOUBLING + step].lock().expect("nothing panics under this lock")
 }
 
-/// Returns the slab size for slots of `slot_bytes`: the smallest allocator size that the slots fill almost completely.
+/// Returns the slab size for slots of `slot_bytes`: the smallest allocator size that the slots fill
+/// almost completely.
 fn slab_size_for(slot_bytes: usize, allocator_size: impl Fn(usize) -> usize) -> usize {
     (MIN_SLAB_BYTES.div_ceil(slot_bytes)..)
         .map(|slots| allocator_size(slots * slot_bytes))
@@ -175,13 +189,15 @@ fn allocator_size(bytes: usize) -> usize {
     unsafe { nallocx(bytes.max(1), 0) }
 }
 
-/// Pre-faults all pages of a slab in one system call, which is cheaper than one page fault each. Kernels before 5.14 reject the call, which is harmless.
+/// Pre-faults all pages of a slab in one system call, which is cheaper than one page fault each.
+/// Kernels before 5.14 reject the call, which is harmless.
 fn populate(memory: NonNull<u8>, bytes: usize) {
     // SAFETY: the memory is allocated, and this advice changes no byte of it.
     unsafe { libc::madvise(memory.as_ptr().cast(), bytes, libc::MADV_POPULATE_WRITE) };
 }
 
-/// Poisons or unpoisons memory for AddressSanitizer. The sanitizer sees a slab as one live allocation, and could not otherwise detect access to free slots.
+/// Poisons or unpoisons memory for AddressSanitizer. The sanitizer sees a slab as one live
+/// allocation, and could not otherwise detect access to free slots.
 #[allow(unused_variables, reason = "it does nothing without the sanitizer")]
 fn set_poisoned(memory: NonNull<u8>, bytes: usize, is_poisoned: bool) {
     #[cfg(asan)]
@@ -245,7 +261,9 @@ mod tests {
             for allocator_size in PAGES.map(with_page) {
                 let slab_bytes = slab_size_for(slot_bytes, &allocator_size);
                 let slots = all_slots(slab_bytes, slot_bytes).count_ones() as usize;
-                assert!(allocator_size(slab_bytes) == slab_bytes && slab_bytes <= 4 * MIN_SLAB_BYTES);
+                assert!(
+                    allocator_size(slab_bytes) == slab_bytes && slab_bytes <= 4 * MIN_SLAB_BYTES
+                );
                 assert!(bytes <= slot_bytes && slots * slot_bytes <= slab_bytes, "{bytes}");
                 assert!(slab_bytes / slots < bytes * 11 / 10, "{bytes}: {slots} in {slab_bytes}");
             }

@@ -1,8 +1,13 @@
-//! Caches how many keys remain after the last page of each paginated list, so that the next page need not count them again.
+//! Caches how many keys remain after the last page of each paginated list, so that the next page
+//! need not count them again.
 //!
-//! The keys at a given revision never change, so a cached count stays valid until a snapshot replaces the store. The next request may start at any key, because a client that rotates among the members reads only some pages from this one.
+//! The keys at a given revision never change, so a cached count stays valid until a snapshot
+//! replaces the store. The next request may start at any key, because a client that rotates among
+//! the members reads only some pages from this one.
 //!
-//! Each page replaces the previous count of its list, so a fast list does not evict the counts of other lists. Most reads with a limit never request a second page, so the counts of first pages have a separate memory budget.
+//! Each page replaces the previous count of its list, so a fast list does not evict the counts of
+//! other lists. Most reads with a limit never request a second page, so the counts of first pages
+//! have a separate memory budget.
 
 use std::collections::BTreeMap;
 use std::mem::size_of;
@@ -13,7 +18,8 @@ use crate::types::Revision;
 /// The memory limit of one cache generation. It is enough for a few thousand concurrent lists.
 const GENERATION_BYTES: usize = 512 << 10;
 
-/// The range of keys that a paginated list has yet to read. The field order makes the remainders of one list sort next to each other.
+/// The range of keys that a paginated list has yet to read. The field order makes the remainders of
+/// one list sort next to each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct ListRemainder {
     pub(in crate::store) revision: Revision,
@@ -31,7 +37,8 @@ pub(in crate::store) enum FixedBound {
     Start(SmallKey),
 }
 
-/// A cache of the number of keys that remain in paginated lists. The outer index is 1 for first pages and 0 for later pages. Each has a young and an old generation.
+/// A cache of the number of keys that remain in paginated lists. The outer index is 1 for first
+/// pages and 0 for later pages. Each has a young and an old generation.
 #[derive(Debug, Default)]
 pub(in crate::store) struct PageCountCache([[CacheGeneration; 2]; 2]);
 
@@ -50,9 +57,16 @@ impl ListRemainder {
         }
     }
 
-    /// Returns the range between two remainders of the same list: the keys that only one of them contains.
-    pub(in crate::store) fn between<'a>(&'a self, other: &'a ListRemainder) -> (&'a [u8], Option<&'a [u8]>) {
-        debug_assert!(self.fixed_bound == other.fixed_bound, "both remainders must belong to the same list");
+    /// Returns the range between two remainders of the same list: the keys that only one of them
+    /// contains.
+    pub(in crate::store) fn between<'a>(
+        &'a self,
+        other: &'a ListRemainder,
+    ) -> (&'a [u8], Option<&'a [u8]>) {
+        debug_assert!(
+            self.fixed_bound == other.fixed_bound,
+            "both remainders must belong to the same list"
+        );
         let own = &self.moving_bound[..];
         let other = &other.moving_bound[..];
         (own.min(other), Some(own.max(other)))
@@ -73,7 +87,8 @@ impl ListRemainder {
 }
 
 impl PageCountCache {
-    /// Returns the nearest cached remainders of the same list before and after `remainder`, with their counts.
+    /// Returns the nearest cached remainders of the same list before and after `remainder`, with
+    /// their counts.
     pub(super) fn nearest(&self, remainder: &ListRemainder) -> [Option<(ListRemainder, usize)>; 2] {
         let all = self.0.as_flattened().iter().map(|generation| &generation.counts);
         let is_same_list = |(other, _): &(&ListRemainder, &usize)| {
@@ -86,8 +101,14 @@ impl PageCountCache {
             .map(|nearest| nearest.map(|(remainder, count)| (remainder.clone(), *count)))
     }
 
-    /// Caches a count. If the young generation is full, it first replaces the old generation, whose entries are evicted.
-    pub(in crate::store) fn insert(&mut self, remainder: ListRemainder, count: usize, is_first_page: bool) {
+    /// Caches a count. If the young generation is full, it first replaces the old generation, whose
+    /// entries are evicted.
+    pub(in crate::store) fn insert(
+        &mut self,
+        remainder: ListRemainder,
+        count: usize,
+        is_first_page: bool,
+    ) {
         let [young, old] = &mut self.0[usize::from(is_first_page)];
         let bytes = remainder.memory_bytes();
         if bytes > GENERATION_BYTES {

@@ -1,14 +1,17 @@
-//! Reads a range of keys with the semantics of etcd's `Range`: it selects the keys at a revision, then filters, sorts and limits them.
+//! Reads a range of keys with the semantics of etcd's `Range`: it selects the keys at a revision,
+//! then filters, sorts and limits them.
 //!
-//! Filtering, sorting and limiting are in `range_results.rs`. A large range is read incrementally ([`Store::advance_read`]), and its results are taken in batches ([`RangeRead::take`]), so that the executor can do other work in between.
+//! Filtering, sorting and limiting are in `range_results.rs`. A large range is read incrementally
+//! ([`Store::advance_read`]), and its results are taken in batches ([`RangeRead::take`]), so that
+//! the executor can do other work in between.
 
-use super::range_count::RangeCounter;
-use super::range_results::{RangeResults, MAX_OVERHEAD_BYTES};
-use crate::store::index::sorted_index::SmallKey;
 use super::page_count_cache::{FixedBound, ListRemainder};
-use crate::store::{ReaderKind, Store, StoreError, Version};
+use super::range_count::RangeCounter;
+use super::range_results::{MAX_OVERHEAD_BYTES, RangeResults};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use crate::store::index::sorted_index::SmallKey;
+use crate::store::{ReaderKind, Store, StoreError, Version};
 use crate::types::Revision;
 
 /// The maximum size of a range response, as in etcd. gRPC clients accept no larger message.
@@ -28,9 +31,12 @@ pub struct RangeRead {
     lowest_visited: Option<Vec<u8>>,
     pub(in crate::store) results: RangeResults,
     count: usize,
-    /// Counts the keys beyond the limit, for the response's `count`. Set only while that is in progress.
+    /// Counts the keys beyond the limit, for the response's `count`. Set only while that is in
+    /// progress.
     counter: Option<Box<RangeCounter>>,
-    /// True if the read is not part of a logged transaction, and sees a complete revision. Only such a read may use the cache of page counts, or skip the chunks that its revision filters exclude.
+    /// True if the read is not part of a logged transaction, and sees a complete revision. Only
+    /// such a read may use the cache of page counts, or skip the chunks that its revision filters
+    /// exclude.
     is_unlogged: bool,
     /// True if more keys match than the limit allows.
     more: bool,
@@ -38,12 +44,14 @@ pub struct RangeRead {
     pin: Option<u64>,
 }
 
-/// Converts etcd's `range_end` to an exclusive upper bound. A single zero byte means that there is none.
+/// Converts etcd's `range_end` to an exclusive upper bound. A single zero byte means that there is
+/// none.
 pub(in crate::store) fn upper_bound(range_end: &[u8]) -> Option<&[u8]> {
     (range_end != [0]).then_some(range_end)
 }
 
-/// Returns whether `key` is in an etcd key range. An empty `range_end` selects only the key `start`.
+/// Returns whether `key` is in an etcd key range. An empty `range_end` selects only the key
+/// `start`.
 pub(in crate::store) fn range_contains(start: &[u8], range_end: &[u8], key: &[u8]) -> bool {
     match range_end {
         [] => key == start,
@@ -51,7 +59,8 @@ pub(in crate::store) fn range_contains(start: &[u8], range_end: &[u8], key: &[u8
     }
 }
 
-/// Returns whether the request asks for a range in descending key order, which can be served by reading the index backwards.
+/// Returns whether the request asks for a range in descending key order, which can be served by
+/// reading the index backwards.
 fn is_backwards(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
         && request.sort_order() == SortOrder::Descend
@@ -92,13 +101,20 @@ impl Store {
         if revision < self.retention.compacted { Err(StoreError::Compacted) } else { Ok(()) }
     }
 
-    /// Continues a read for about `max_work`. Returns true once all keys are visited, and the results can be taken. A read that is abandoned earlier must be [ended](Store::end_read), to release its pin.
+    /// Continues a read for about `max_work`. Returns true once all keys are visited, and the
+    /// results can be taken. A read that is abandoned earlier must be [ended](Store::end_read), to
+    /// release its pin.
     ///
     /// The read restarts if its pin was cancelled, or a snapshot has replaced the store.
     ///
     /// # Errors
-    /// When the request names a revision that was compacted in the meantime, or the keys and values alone exceed [`MAX_RANGE_BYTES`].
-    pub fn advance_read(&mut self, reading: &mut RangeRead, max_work: usize) -> Result<bool, StoreError> {
+    /// When the request names a revision that was compacted in the meantime, or the keys and values
+    /// alone exceed [`MAX_RANGE_BYTES`].
+    pub fn advance_read(
+        &mut self,
+        reading: &mut RangeRead,
+        max_work: usize,
+    ) -> Result<bool, StoreError> {
         if reading.pin.is_some_and(|pin| !self.retention.pins.contains_key(&pin)) {
             if self.is_loading || !reading.discard(max_work) {
                 return Ok(false);
@@ -115,11 +131,16 @@ impl Store {
         is_complete
     }
 
-    /// Like [`advance_read`](Store::advance_read), for a read whose versions the caller already [holds](Store::hold). Such a read takes no pin, so it need not be ended.
+    /// Like [`advance_read`](Store::advance_read), for a read whose versions the caller already
+    /// [holds](Store::hold). Such a read takes no pin, so it need not be ended.
     ///
     /// # Errors
     /// When the keys and values alone exceed [`MAX_RANGE_BYTES`].
-    pub fn advance_held_read(&self, reading: &mut RangeRead, max_work: usize) -> Result<bool, StoreError> {
+    pub fn advance_held_read(
+        &self,
+        reading: &mut RangeRead,
+        max_work: usize,
+    ) -> Result<bool, StoreError> {
         let pause_at = self.work.after(max_work);
         reading.is_unlogged = !self.is_loading;
         let is_complete = if is_backwards(&reading.request) {
@@ -131,7 +152,8 @@ impl Store {
             reading.finish();
         }
 
-        // With a limit, smaller versions may still displace the current results, so their size is only known at the end.
+        // With a limit, smaller versions may still displace the current results, so their size is
+        // only known at the end.
         let is_certain = is_complete || reading.request.limit <= 0;
         if is_certain && reading.results.payload_bytes() > MAX_RANGE_BYTES {
             return Err(StoreError::LargeResponse);
@@ -151,7 +173,9 @@ impl Store {
         self.version_at(self.newest.get(key)?, revision)
     }
 
-    /// Visits more keys in ascending order, until the work meter reaches `pause_at`. Returns true when the read is done, or the response exceeds `max_bytes`. If `counts_all` is true, the keys beyond the limit are counted too.
+    /// Visits more keys in ascending order, until the work meter reaches `pause_at`. Returns true
+    /// when the read is done, or the response exceeds `max_bytes`. If `counts_all` is true, the
+    /// keys beyond the limit are counted too.
     pub(in crate::store) fn visit_range(
         &self,
         reading: &mut RangeRead,
@@ -192,17 +216,25 @@ impl Store {
         *next = paused.map(|newest| newest.key().to_vec());
 
         if min_put_revision > Revision(0) && next.is_none() {
-            // Chunks without recent puts were skipped, but the response's `count` must include their keys. Count the whole range from the start.
+            // Chunks without recent puts were skipped, but the response's `count` must include
+            // their keys. Count the whole range from the start.
             *count = 0;
             uncounted = Some(SmallKey::from(&request.key[..]));
         }
         let Some(moving_bound) = uncounted else { return next.is_none() };
 
-        let remainder = ListRemainder { revision: *revision, fixed_bound: FixedBound::End(end.map(SmallKey::from)), moving_bound };
+        let remainder = ListRemainder {
+            revision: *revision,
+            fixed_bound: FixedBound::End(end.map(SmallKey::from)),
+            moving_bound,
+        };
         self.begin_count(reading, remainder, pause_at)
     }
 
-    /// Visits more keys in descending order up to the limit, and then counts the remaining keys. Returns true when that is done. A logged transaction must use [`visit_range`](Store::visit_range) instead, because its charge is defined by that order and is part of the log format.
+    /// Visits more keys in descending order up to the limit, and then counts the remaining keys.
+    /// Returns true when that is done. A logged transaction must use
+    /// [`visit_range`](Store::visit_range) instead, because its charge is defined by that order and
+    /// is part of the log format.
     fn visit_backwards(&self, reading: &mut RangeRead, pause_at: u64) -> bool {
         if reading.counter.is_some() {
             return self.continue_count(reading, pause_at);
@@ -223,16 +255,28 @@ impl Store {
             results.len() < results.max_len
         });
         *lowest_visited = lowest.map(<[u8]>::to_vec);
-        let Some(moving_bound) = lowest.filter(|_| results.len() == results.max_len).map(SmallKey::from) else {
+        let Some(moving_bound) =
+            lowest.filter(|_| results.len() == results.max_len).map(SmallKey::from)
+        else {
             return paused.is_none();
         };
 
-        let remainder = ListRemainder { revision, fixed_bound: FixedBound::Start(SmallKey::from(&request.key[..])), moving_bound };
+        let remainder = ListRemainder {
+            revision,
+            fixed_bound: FixedBound::Start(SmallKey::from(&request.key[..])),
+            moving_bound,
+        };
         self.begin_count(reading, remainder, pause_at)
     }
 
-    /// Begins to count the keys beyond the limit. Returns true if the count completes before the work meter reaches `pause_at`.
-    fn begin_count(&self, reading: &mut RangeRead, remainder: ListRemainder, pause_at: u64) -> bool {
+    /// Begins to count the keys beyond the limit. Returns true if the count completes before the
+    /// work meter reaches `pause_at`.
+    fn begin_count(
+        &self,
+        reading: &mut RangeRead,
+        remainder: ListRemainder,
+        pause_at: u64,
+    ) -> bool {
         let counter = if reading.is_unlogged {
             self.begin_remainder_count(remainder, reading.request.revision <= 0)
         } else {
@@ -274,7 +318,9 @@ impl RangeRead {
         }
     }
 
-    /// Returns a revision such that the request's filters exclude every key that was last put before it. A read outside the log skips chunks that have only such keys, so a client that polls for recent changes does not pay for all keys. Returns 0 for a logged read.
+    /// Returns a revision such that the request's filters exclude every key that was last put
+    /// before it. A read outside the log skips chunks that have only such keys, so a client that
+    /// polls for recent changes does not pay for all keys. Returns 0 for a logged read.
     fn min_put_revision(&self) -> Revision {
         let min_revision = self.request.min_mod_revision.max(self.request.min_create_revision);
         Revision(if self.is_unlogged { min_revision.max(0).cast_unsigned() } else { 0 })
@@ -317,7 +363,8 @@ impl RangeRead {
         self.results.encoded_bytes + MAX_OVERHEAD_BYTES
     }
 
-    /// Takes the next results, until their encoded size reaches `max_bytes`. Returns an empty list once all are taken.
+    /// Takes the next results, until their encoded size reaches `max_bytes`. Returns an empty list
+    /// once all are taken.
     pub fn take(&mut self, max_bytes: usize) -> Vec<Version> {
         self.results.take(max_bytes, &self.request)
     }
@@ -328,7 +375,8 @@ impl RangeRead {
         self.result_count() == 0
     }
 
-    /// Returns the response without its keys. The header's revision is set to the store's revision when the read began.
+    /// Returns the response without its keys. The header's revision is set to the store's revision
+    /// when the read began.
     #[must_use]
     pub fn summary(&self, header: ResponseHeader) -> RangeResponse {
         let header = Some(ResponseHeader { revision: self.begun_at.0.cast_signed(), ..header });

@@ -1,6 +1,7 @@
 //! Counts the keys that a range had at a past revision, incrementally.
 //!
-//! The response for each page of a list reports the total number of remaining keys. Visiting them all for every page would make a paginated list quadratic, so three methods are combined:
+//! The response for each page of a list reports the total number of remaining keys. Visiting them
+//! all for every page would make a paginated list quadratic, so three methods are combined:
 //!
 //! ```text
 //!   method   result                                               cost in work units
@@ -11,25 +12,32 @@
 //!            plus later deletes
 //! ```
 //!
-//! A cached count (`page_count_cache.rs`) only shortens the range that is left to count. A range with far fewer keys than later events is counted by chunks. A longer range also starts that way, because few of its chunks may have changed. If many have, the count switches to undoing the events.
+//! A cached count (`page_count_cache.rs`) only shortens the range that is left to count. A range
+//! with far fewer keys than later events is counted by chunks. A longer range also starts that way,
+//! because few of its chunks may have changed. If many have, the count switches to undoing the
+//! events.
 
 use std::ops::Range;
 
-use crate::store::index::sorted_index::SmallKey;
 use super::page_count_cache::ListRemainder;
-use crate::store::{VersionFields, Store, Version};
+use crate::store::index::sorted_index::SmallKey;
+use crate::store::{Store, Version, VersionFields};
 use crate::types::Revision;
 
-/// Undoing this many events takes about as long as visiting and encoding one key, which is one work unit.
+/// Undoing this many events takes about as long as visiting and encoding one key, which is one work
+/// unit.
 const EVENTS_PER_UNIT: usize = 32;
 /// Undoing this many events takes about as long as visiting one key only to count it.
 const EVENTS_PER_COUNTED_KEY: usize = 2;
-/// Counting a long range by chunks is abandoned once it has cost the work of the undo divided by this number.
+/// Counting a long range by chunks is abandoned once it has cost the work of the undo divided by
+/// this number.
 const CHUNK_BUDGET_DIVISOR: usize = 8;
-/// A count is cached only if the number of keys plus the work spent reaches this threshold. Smaller counts are cheap to repeat.
+/// A count is cached only if the number of keys plus the work spent reaches this threshold. Smaller
+/// counts are cheap to repeat.
 const MIN_CACHED_COST: usize = 256;
 
-/// The state of an incremental count of the keys in a range. The caller must keep the versions at `revision` from being freed.
+/// The state of an incremental count of the keys in a range. The caller must keep the versions at
+/// `revision` from being freed.
 #[derive(Debug)]
 pub(in crate::store) struct RangeCounter {
     revision: Revision,
@@ -45,19 +53,24 @@ pub(in crate::store) struct RangeCounter {
     page: Option<PendingPageCount>,
 }
 
-/// Describes which part of a paginated list is being counted, so that the result can be cached for the next page.
+/// Describes which part of a paginated list is being counted, so that the result can be cached for
+/// the next page.
 #[derive(Debug)]
 struct PendingPageCount {
     remainder: ListRemainder,
     /// True if the request named no revision, which marks the first page of a list.
     is_first_page: bool,
-    /// The cached remainder and count of another page of the list. If set, only the keys between the two pages are counted.
+    /// The cached remainder and count of another page of the list. If set, only the keys between
+    /// the two pages are counted.
     cached: Option<(ListRemainder, usize)>,
 }
 
 impl RangeCounter {
     /// Creates a counter for a whole range, which neither reads nor fills the cache of page counts.
-    pub(in crate::store) fn new((start, end): (&[u8], Option<&[u8]>), revision: Revision) -> RangeCounter {
+    pub(in crate::store) fn new(
+        (start, end): (&[u8], Option<&[u8]>),
+        revision: Revision,
+    ) -> RangeCounter {
         let start = SmallKey::from(start);
         let end = end.map(SmallKey::from);
         RangeCounter { revision, start, end, count: 0, spent: 0, to_undo: None, page: None }
@@ -67,18 +80,31 @@ impl RangeCounter {
 impl Store {
     /// Returns the number of keys in `start..end` whose newest version is not a tombstone.
     pub(in crate::store) fn count_live(&self, start: &[u8], end: Option<&[u8]>) -> usize {
-        self.sorted_index().count((start, end), Revision(u64::MAX), |_| true, u64::MAX, &self.work).0
+        self.sorted_index()
+            .count((start, end), Revision(u64::MAX), |_| true, u64::MAX, &self.work)
+            .0
     }
 
-    /// Creates a counter for the keys that remain after a page of a list. It starts from the nearest cached count, if that leaves fewer keys to count.
-    pub(super) fn begin_remainder_count(&self, remainder: ListRemainder, is_first_page: bool) -> RangeCounter {
-        assert!(remainder.revision <= self.revision, "only the count of a whole revision stays true");
-        let size =
-            |(start, end): (&[u8], Option<&[u8]>)| self.sorted_index().count_with_tombstones(start, end, &self.work);
+    /// Creates a counter for the keys that remain after a page of a list. It starts from the
+    /// nearest cached count, if that leaves fewer keys to count.
+    pub(super) fn begin_remainder_count(
+        &self,
+        remainder: ListRemainder,
+        is_first_page: bool,
+    ) -> RangeCounter {
+        assert!(
+            remainder.revision <= self.revision,
+            "only the count of a whole revision stays true"
+        );
+        let size = |(start, end): (&[u8], Option<&[u8]>)| {
+            self.sorted_index().count_with_tombstones(start, end, &self.work)
+        };
 
-        // At the current revision the sums in the sorted index give the count directly, so the cache is consulted only for past revisions.
+        // At the current revision the sums in the sorted index give the count directly, so the
+        // cache is consulted only for past revisions.
         let is_past = remainder.revision < self.revision || self.is_paused();
-        let nearest = if is_past { self.page_counts.borrow().nearest(&remainder) } else { [None, None] };
+        let nearest =
+            if is_past { self.page_counts.borrow().nearest(&remainder) } else { [None, None] };
         let sized =
             nearest.into_iter().flatten().map(|known| (size(remainder.between(&known.0)), known));
         let cached = sized
@@ -86,27 +112,38 @@ impl Store {
             .filter(|(keys, _)| *keys < size(remainder.bounds()))
             .map(|(_, known)| known);
 
-        let range = cached.as_ref().map_or(remainder.bounds(), |(known, _)| remainder.between(known));
+        let range =
+            cached.as_ref().map_or(remainder.bounds(), |(known, _)| remainder.between(known));
         let counter = RangeCounter::new(range, remainder.revision);
-        RangeCounter { page: Some(PendingPageCount { remainder, is_first_page, cached }), ..counter }
+        RangeCounter {
+            page: Some(PendingPageCount { remainder, is_first_page, cached }),
+            ..counter
+        }
     }
 
-    /// Continues a count until the work meter reaches `pause_at`. Returns the count once it is complete.
-    pub(in crate::store) fn advance_count(&self, counter: &mut RangeCounter, pause_at: u64) -> Option<usize> {
+    /// Continues a count until the work meter reaches `pause_at`. Returns the count once it is
+    /// complete.
+    pub(in crate::store) fn advance_count(
+        &self,
+        counter: &mut RangeCounter,
+        pause_at: u64,
+    ) -> Option<usize> {
         let is_visited = counter.to_undo.is_none() && self.count_by_chunks(counter, pause_at);
         if !is_visited && !self.count_by_undo(counter, pause_at) {
             return None;
         }
 
         let counted = usize::try_from(counter.count).expect("each later create has its event");
-        let Some(PendingPageCount { remainder, is_first_page, cached }) = counter.page.take() else {
+        let Some(PendingPageCount { remainder, is_first_page, cached }) = counter.page.take()
+        else {
             return Some(counted);
         };
 
         let mut page_counts = self.page_counts.borrow_mut();
         let count = match &cached {
             Some((known, count)) if remainder.is_within(known) => {
-                // The list has advanced past the cached page and will not request it again, so evict it.
+                // The list has advanced past the cached page and will not request it again, so
+                // evict it.
                 page_counts.remove(known);
                 count - counted
             }
@@ -120,23 +157,32 @@ impl Store {
         Some(count)
     }
 
-    /// Continues to count by chunks. Returns true at the end of the range. Once this has used up its budget, it switches the counter to undoing events.
+    /// Continues to count by chunks. Returns true at the end of the range. Once this has used up
+    /// its budget, it switches the counter to undoing events.
     fn count_by_chunks(&self, counter: &mut RangeCounter, pause_at: u64) -> bool {
         let revision = counter.revision;
         let end = counter.end.as_deref();
         let later_events = self.events_after(revision).len();
-        // The undo needs every later event, and must be able to recognize creates. Events of the first format do not record whether they created their key.
+        // The undo needs every later event, and must be able to recognize creates. Events of the
+        // first format do not record whether they created their key.
         let has_events = self.history_start().is_some_and(|start| start.revision <= revision);
         let undo_work = later_events / EVENTS_PER_UNIT;
         let is_short = undo_work > 0
-            && self.sorted_index().count_with_tombstones(&counter.start, end, &self.work) <= later_events / EVENTS_PER_COUNTED_KEY;
-        let budget = if has_events && !is_short { undo_work / CHUNK_BUDGET_DIVISOR } else { usize::MAX };
+            && self.sorted_index().count_with_tombstones(&counter.start, end, &self.work)
+                <= later_events / EVENTS_PER_COUNTED_KEY;
+        let budget =
+            if has_events && !is_short { undo_work / CHUNK_BUDGET_DIVISOR } else { usize::MAX };
 
         let work_before = self.work();
         let pause_at = pause_at.min(self.work.after(budget.saturating_sub(counter.spent)));
         let was_live = |newest: &Version| self.version_at(newest, revision).is_some();
-        let (count, next) =
-            self.sorted_index().count((&counter.start, end), revision, was_live, pause_at, &self.work);
+        let (count, next) = self.sorted_index().count(
+            (&counter.start, end),
+            revision,
+            was_live,
+            pause_at,
+            &self.work,
+        );
         counter.count += count.cast_signed();
         counter.spent += (self.work() - work_before) as usize;
         let Some(next) = next else { return true };
@@ -150,7 +196,8 @@ impl Store {
         false
     }
 
-    /// Undoes more of the events after the counter's revision. Returns true after the last one, and false if the counter is still counting by chunks.
+    /// Undoes more of the events after the counter's revision. Returns true after the last one, and
+    /// false if the counter is still counting by chunks.
     fn count_by_undo(&self, counter: &mut RangeCounter, pause_at: u64) -> bool {
         let RangeCounter { start, end, count, to_undo: Some(to_undo), .. } = counter else {
             return false;

@@ -1,19 +1,23 @@
-//! Collects the results of a range request, and applies the request's filters, sort order and limit.
+//! Collects the results of a range request, and applies the request's filters, sort order and
+//! limit.
 //!
-//! Each version is inserted at its sorted position as soon as it is found. One sort of millions of versions at the end could not be paused, and would block the executor.
+//! Each version is inserted at its sorted position as soon as it is found. One sort of millions of
+//! versions at the end could not be paused, and would block the executor.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-use crate::store::Version;
-use crate::store::work_meter::WorkMeter;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::store::Version;
+use crate::store::work_meter::WorkMeter;
 use crate::types::Revision;
 
-/// The maximum size of an encoded key-value pair or response header, excluding key and value: the tags, lengths and revisions.
+/// The maximum size of an encoded key-value pair or response header, excluding key and value: the
+/// tags, lengths and revisions.
 pub(super) const MAX_OVERHEAD_BYTES: usize = 64;
-/// The maximum number of versions in one block of results. An insert moves a quarter of them on average.
+/// The maximum number of versions in one block of results. An insert moves a quarter of them on
+/// average.
 const BLOCK_LEN: usize = 512;
 /// The initial capacity of the first block.
 const FIRST_BLOCK_CAPACITY: usize = 16;
@@ -21,18 +25,23 @@ const FIRST_BLOCK_CAPACITY: usize = 16;
 /// The versions found so far for a range response, in response order and cut off after the limit.
 #[derive(Debug, Default)]
 pub(in crate::store) struct RangeResults {
-    /// The maximum number of versions to keep: one more than the request's limit, or 0 for `count_only`.
+    /// The maximum number of versions to keep: one more than the request's limit, or 0 for
+    /// `count_only`.
     pub(in crate::store) max_len: usize,
     /// The versions, split into blocks so that an insert moves few of them. No block is empty.
     blocks: VecDeque<VecDeque<RankedVersion>>,
     len: usize,
     /// An upper bound on the encoded size of all results, including those already taken.
     pub(in crate::store) encoded_bytes: usize,
-    /// The bytes charged for sorting by value: each value counts once per step of a binary search among the results so far. All members must compute the same charge, so this formula is part of the log format.
+    /// The bytes charged for sorting by value: each value counts once per step of a binary search
+    /// among the results so far. All members must compute the same charge, so this formula is part
+    /// of the log format.
     pub(in crate::store) compared_bytes: usize,
-    /// Skips the sort and keeps the versions in key order. Without a limit, `encoded_bytes` and `compared_bytes` are the same either way.
+    /// Skips the sort and keeps the versions in key order. Without a limit, `encoded_bytes` and
+    /// `compared_bytes` are the same either way.
     pub(in crate::store) is_unsorted: bool,
-    /// True if the request has no filters and asks for ascending key order, so versions are simply appended.
+    /// True if the request has no filters and asks for ascending key order, so versions are simply
+    /// appended.
     is_plain: bool,
 }
 
@@ -43,14 +52,19 @@ impl RangeResults {
     pub(in crate::store) fn new(request: &RangeRequest) -> RangeResults {
         // Keep one version beyond the limit, to detect whether the response must set `more`.
         let max_len = if request.count_only { 0 } else { limit(request).saturating_add(1) };
-        RangeResults { max_len, is_plain: is_by_key(request) && !has_filters(request), ..RangeResults::default() }
+        RangeResults {
+            max_len,
+            is_plain: is_by_key(request) && !has_filters(request),
+            ..RangeResults::default()
+        }
     }
 
     pub(in crate::store) fn len(&self) -> usize {
         self.len
     }
 
-    /// Returns the total size of the keys and values in the results. Only valid before any are taken.
+    /// Returns the total size of the keys and values in the results. Only valid before any are
+    /// taken.
     pub(in crate::store) fn payload_bytes(&self) -> usize {
         self.encoded_bytes - self.len * MAX_OVERHEAD_BYTES
     }
@@ -60,9 +74,15 @@ impl RangeResults {
         self.len == self.max_len && (self.max_len == 0 || stops_at_limit(request))
     }
 
-    /// Adds a version if it passes the filters and sorts within the limit. Versions must be added in ascending key order.
+    /// Adds a version if it passes the filters and sorts within the limit. Versions must be added
+    /// in ascending key order.
     #[inline]
-    pub(in crate::store) fn add(&mut self, version: &Version, request: &RangeRequest, meter: &WorkMeter) {
+    pub(in crate::store) fn add(
+        &mut self,
+        version: &Version,
+        request: &RangeRequest,
+        meter: &WorkMeter,
+    ) {
         if !self.is_plain {
             self.insert(version, request, meter);
         } else if self.len < self.max_len {
@@ -72,7 +92,8 @@ impl RangeResults {
         }
     }
 
-    /// Appends a version if it passes the filters. The caller must supply versions in response order.
+    /// Appends a version if it passes the filters. The caller must supply versions in response
+    /// order.
     pub(super) fn add_last(&mut self, version: &Version, request: &RangeRequest) {
         if passes_filters(version, request) {
             self.len += 1;
@@ -86,7 +107,8 @@ impl RangeResults {
         match self.blocks.back_mut() {
             Some(last) if last.len() < BLOCK_LEN => last.push_back(new),
             last => {
-                // A range that has filled one block will probably fill the next, so allocate its full capacity.
+                // A range that has filled one block will probably fill the next, so allocate its
+                // full capacity.
                 let keys = if last.is_some() { BLOCK_LEN } else { FIRST_BLOCK_CAPACITY };
                 let mut block = VecDeque::with_capacity(keys.min(self.max_len));
                 block.push_back(new);
@@ -95,7 +117,8 @@ impl RangeResults {
         }
     }
 
-    /// Inserts a version at its sorted position, and drops the last result if there are then too many.
+    /// Inserts a version at its sorted position, and drops the last result if there are then too
+    /// many.
     fn insert(&mut self, version: &Version, request: &RangeRequest, meter: &WorkMeter) {
         if self.is_full(request) || !passes_filters(version, request) {
             return;
@@ -132,7 +155,8 @@ impl RangeResults {
         debug_assert!(self.len <= self.max_len, "at most one version beyond the limit is kept");
     }
 
-    /// Removes the extra version beyond the limit. Returns whether there was one, which is the response's `more` flag.
+    /// Removes the extra version beyond the limit. Returns whether there was one, which is the
+    /// response's `more` flag.
     pub(super) fn truncate_to_limit(&mut self, request: &RangeRequest) -> bool {
         let has_more = self.len > limit(request);
         if has_more {
@@ -142,7 +166,11 @@ impl RangeResults {
     }
 
     /// Removes and returns versions from the front, until their encoded size reaches `max_bytes`.
-    pub(in crate::store) fn take(&mut self, max_bytes: usize, request: &RangeRequest) -> Vec<Version> {
+    pub(in crate::store) fn take(
+        &mut self,
+        max_bytes: usize,
+        request: &RangeRequest,
+    ) -> Vec<Version> {
         let mut taken = Vec::with_capacity(self.len.min(max_bytes / MAX_OVERHEAD_BYTES + 1));
         let mut bytes = 0;
         if self.encoded_bytes <= max_bytes {
@@ -185,7 +213,12 @@ fn rank(version: &Version, request: &RangeRequest) -> u64 {
 }
 
 /// Compares two versions in the request's sort order. `new` must have a later key than `old`.
-fn compare_ranked(old: &RankedVersion, new: &RankedVersion, request: &RangeRequest, meter: &WorkMeter) -> Ordering {
+fn compare_ranked(
+    old: &RankedVersion,
+    new: &RankedVersion,
+    request: &RangeRequest,
+    meter: &WorkMeter,
+) -> Ordering {
     let ordering = match request.sort_target() {
         SortTarget::Key => Ordering::Less,
         SortTarget::Value => meter.compare(old.1.value(), new.1.value()),
@@ -205,7 +238,9 @@ pub fn is_by_key(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
 }
 
-/// Returns whether the read can stop once it has enough matching keys for the limit. That holds in ascending key order. It also holds without a sort order and filters, because etcd then applies the limit before it sorts.
+/// Returns whether the read can stop once it has enough matching keys for the limit. That holds in
+/// ascending key order. It also holds without a sort order and filters, because etcd then applies
+/// the limit before it sorts.
 pub(in crate::store) fn stops_at_limit(request: &RangeRequest) -> bool {
     is_by_key(request) || request.sort_order() == SortOrder::None && !has_filters(request)
 }

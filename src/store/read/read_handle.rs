@@ -1,11 +1,17 @@
-//! A handle that lets request handlers read the store without being able to change its replicated state.
+//! A handle that lets request handlers read the store without being able to change its replicated
+//! state.
 //!
-//! Views and paused reads pin versions, so they need mutable access to the store. But only log commands may change keys, leases and users, or the members would diverge. The handle therefore exposes only the mutating methods that reads need.
+//! Views and paused reads pin versions, so they need mutable access to the store. But only log
+//! commands may change keys, leases and users, or the members would diverge. The handle therefore
+//! exposes only the mutating methods that reads need.
 
 use std::ops::Deref;
 
-use crate::store::{PublishedChanges, ExpiredLease, RevisionHold, LeaseKeySearch, ViewPage, ReadOnlyTxn, ReaderKind, RangeRead, Store, StoreError, StoreView, WatchedHistory};
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
+use crate::store::{
+    ExpiredLease, LeaseKeySearch, PublishedChanges, RangeRead, ReadOnlyTxn, ReaderKind,
+    RevisionHold, Store, StoreError, StoreView, ViewPage, WatchedHistory,
+};
 use crate::types::Revision;
 
 /// A mutable borrow of the store that exposes only the methods for reading.

@@ -1,25 +1,30 @@
-//! Visits the keys of a range incrementally, for callers that aggregate or search them and do not keep the versions.
+//! Visits the keys of a range incrementally, for callers that aggregate or search them and do not
+//! keep the versions.
 
-use crate::store::work_meter::VISIT_BYTES;
 use super::range::upper_bound;
+use crate::store::work_meter::VISIT_BYTES;
 use crate::store::{Store, StoreError, Version};
 use crate::types::Revision;
 
-/// The position of an incremental scan over a range. A scan pins no versions, so it can simply be dropped.
+/// The position of an incremental scan over a range. A scan pins no versions, so it can simply be
+/// dropped.
 #[derive(Debug)]
 pub struct RangeScan {
     /// The first key that was not visited.
     pub next: Vec<u8>,
     /// The end of the range, or a zero byte if it has none.
     pub range_end: Vec<u8>,
-    /// The revision to read at. With `None`, each step reads the revision that is current at that step.
+    /// The revision to read at. With `None`, each step reads the revision that is current at that
+    /// step.
     pub revision: Option<Revision>,
-    /// The maximum number of times that the visitor reads each byte of a key. It scales the work charged per key.
+    /// The maximum number of times that the visitor reads each byte of a key. It scales the work
+    /// charged per key.
     pub passes: usize,
 }
 
 impl Store {
-    /// Calls `visit` for the next keys, for about `max_work`. Returns true at the end of the range. If `visit` returns false, this step ends, and the next step begins with the same key.
+    /// Calls `visit` for the next keys, for about `max_work`. Returns true at the end of the range.
+    /// If `visit` returns false, this step ends, and the next step begins with the same key.
     ///
     /// # Errors
     /// When the revision is compacted or does not exist yet.
@@ -32,7 +37,8 @@ impl Store {
         scan.revision.map(|revision| self.check_revision(revision)).transpose()?;
         let revision = scan.revision.unwrap_or(self.revision);
 
-        // Test the end of the range after the prefetch, because the comparison loads the version from memory.
+        // Test the end of the range after the prefetch, because the comparison loads the version
+        // from memory.
         let end = upper_bound(&scan.range_end);
         let keys = self
             .prefetched(self.sorted_index().range_at(&scan.next, None, revision), revision)
@@ -45,7 +51,9 @@ impl Store {
             declined.is_none()
         });
 
-        let Some(next) = paused.or(declined).map(|version| version.key().to_vec()) else { return Ok(true) };
+        let Some(next) = paused.or(declined).map(|version| version.key().to_vec()) else {
+            return Ok(true);
+        };
         scan.next = next;
         Ok(false)
     }

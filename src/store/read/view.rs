@@ -1,4 +1,5 @@
-//! Reads the whole store as it was at one revision, page by page, while writes continue. Lists, snapshots and backups use such a *view*.
+//! Reads the whole store as it was at one revision, page by page, while writes continue. Lists,
+//! snapshots and backups use such a *view*.
 //!
 //! ```text
 //!   a list       keys at revision r
@@ -6,23 +7,28 @@
 //!                all events up to r, the summary of earlier deletes, lock claims
 //! ```
 //!
-//! A view copies no keys. A client's view keeps the store from freeing the versions that it needs. A snapshot's view lets trimming continue, and is handed the trimmed versions that it has yet to read (`pinned_versions.rs`).
+//! A view copies no keys. A client's view keeps the store from freeing the versions that it needs.
+//! A snapshot's view lets trimming continue, and is handed the trimmed versions that it has yet to
+//! read (`pinned_versions.rs`).
 
 use std::mem::size_of;
 
 use bytes::Bytes;
 
-use crate::store::history::retention::RevisionPin;
 use crate::store::history::pinned_versions::PinnedVersions;
+use crate::store::history::retention::RevisionPin;
 use crate::store::{PREFETCH_KEYS, Store, StoreError, Version};
-use crate::types::{AuthSnapshotPart, ClaimSnapshotPart, StoreFormat, Lease, Revision, SnapshotSection};
+use crate::types::{
+    AuthSnapshotPart, ClaimSnapshotPart, Lease, Revision, SnapshotSection, StoreFormat,
+};
 
 /// The maximum number of keys visited for one page, which takes a few tenths of a millisecond.
 const MAX_PAGE_KEYS: usize = 1 << 10;
 /// The maximum number of leases in one page.
 const MAX_PAGE_LEASES: usize = 8 << 10;
 
-/// A paginated read of all keys at one revision. It pins versions, so it must be closed with [`Store::close`].
+/// A paginated read of all keys at one revision. It pins versions, so it must be closed with
+/// [`Store::close`].
 #[derive(Debug)]
 pub struct StoreView {
     pin: u64,
@@ -36,9 +42,11 @@ pub struct StoreView {
     leases: Vec<Lease>,
     /// The users and roles that are left to return. They precede everything else.
     auth: Vec<AuthSnapshotPart>,
-    /// The snapshot sections with quotas and lease owners that are left to return. They precede the keys.
+    /// The snapshot sections with quotas and lease owners that are left to return. They precede the
+    /// keys.
     sections: Vec<SnapshotSection>,
-    /// If the summary of deletes is still to be returned: the sequence number of the next compacted event to add to it first.
+    /// If the summary of deletes is still to be returned: the sequence number of the next compacted
+    /// event to add to it first.
     unsummarized: Option<u64>,
     /// The lock claims that are left to return. They come last.
     claims: Vec<ClaimSnapshotPart>,
@@ -63,7 +71,8 @@ impl StoreView {
 pub enum ReaderKind {
     /// A client reads keys, for example in a range request or a list.
     Client,
-    /// A client reads the previous values of a large delete. The read cannot be restarted, because the keys are gone.
+    /// A client reads the previous values of a large delete. The read cannot be restarted, because
+    /// the keys are gone.
     Delete,
     /// A client saves a backup.
     Backup,
@@ -71,14 +80,16 @@ pub enum ReaderKind {
     Snapshot,
 }
 
-/// Keeps one revision and all later ones readable despite compaction, until it is [released](Store::release) or [cancelled](Store::cancel_views).
+/// Keeps one revision and all later ones readable despite compaction, until it is
+/// [released](Store::release) or [cancelled](Store::cancel_views).
 #[derive(Debug)]
 pub struct RevisionHold(u64);
 
 /// One batch of data read from a view.
 #[derive(Debug, Default, PartialEq)]
 pub struct ViewPage {
-    /// The versions in this page: keys in ascending key order, or a snapshot's events in revision order.
+    /// The versions in this page: keys in ascending key order, or a snapshot's events in revision
+    /// order.
     pub versions: Vec<Version>,
     /// Leases of a snapshot.
     pub leases: Vec<Lease>,
@@ -93,7 +104,9 @@ pub struct ViewPage {
 }
 
 impl ViewPage {
-    /// Removes the data that must not be in a backup. The token key would let anyone with the backup log in to the running cluster. The summary of deletes contains the names of deleted keys, and differs between members.
+    /// Removes the data that must not be in a backup. The token key would let anyone with the
+    /// backup log in to the running cluster. The summary of deletes contains the names of deleted
+    /// keys, and differs between members.
     #[must_use]
     pub fn for_backup(mut self) -> ViewPage {
         self.auth.iter_mut().for_each(|part| part.token_key = Bytes::new());
@@ -113,23 +126,27 @@ impl Store {
         Ok(self.open_keys(revision, ReaderKind::Client))
     }
 
-    /// Opens a view of the current keys, leases, users and lock claims, without the history. Like a client's view, it may be cancelled when it retains too much memory.
+    /// Opens a view of the current keys, leases, users and lock claims, without the history. Like a
+    /// client's view, it may be cancelled when it retains too much memory.
     pub fn open_state(&mut self) -> StoreView {
         assert!(self.paused.is_none(), "the state has whole transactions");
         self.open_with_leases(self.revision, ReaderKind::Client)
     }
 
-    /// Opens a view of everything in a snapshot, including the history, so that a store restored from it can be read at the same revisions as this one.
+    /// Opens a view of everything in a snapshot, including the history, so that a store restored
+    /// from it can be read at the same revisions as this one.
     pub fn open_snapshot(&mut self, kind: ReaderKind) -> StoreView {
         assert!(self.paused.is_none(), "a snapshot has whole transactions");
         let (view, history) = if self.format == StoreFormat::FIRST {
             // The first format has no history, so the snapshot consists of the current keys.
             (self.open_keys(self.revision, kind), Default::default())
         } else {
-            // If nothing was compacted, the events contain every version, so the pass over the keys is skipped.
+            // If nothing was compacted, the events contain every version, so the pass over the keys
+            // is skipped.
             let next = (self.retention.compacted > Revision(1)).then(Vec::new);
-            let has_summary =
-                next.is_some() && self.format >= StoreFormat::QUOTAS && kind == ReaderKind::Snapshot;
+            let has_summary = next.is_some()
+                && self.format >= StoreFormat::QUOTAS
+                && kind == ReaderKind::Snapshot;
             let unsummarized = has_summary.then_some(self.retention.trimmed_count);
             let view = StoreView {
                 next,
@@ -152,9 +169,13 @@ impl Store {
         view
     }
 
-    /// Records that the reader of a snapshot view keeps all pages until it closes the view, so their memory still counts as pinned after they are read.
+    /// Records that the reader of a snapshot view keeps all pages until it closes the view, so
+    /// their memory still counts as pinned after they are read.
     pub fn retain_pages(&mut self, view: &StoreView) {
-        self.retention.pinned_versions.entry(view.pin).and_modify(|pinned| pinned.is_retained = true);
+        self.retention
+            .pinned_versions
+            .entry(view.pin)
+            .and_modify(|pinned| pinned.is_retained = true);
     }
 
     fn open_keys(&mut self, revision: Revision, kind: ReaderKind) -> StoreView {
@@ -171,7 +192,8 @@ impl Store {
         }
     }
 
-    /// Opens a view of the keys at `revision`, and of the current leases, users, quotas and lock claims.
+    /// Opens a view of the keys at `revision`, and of the current leases, users, quotas and lock
+    /// claims.
     fn open_with_leases(&mut self, revision: Revision, kind: ReaderKind) -> StoreView {
         StoreView {
             leases: self.leases().collect(),
@@ -199,13 +221,15 @@ impl Store {
         self.retention.unpin(view.pin);
     }
 
-    /// Cancels the views and holds of reader kinds up to `max_kind` that retain at least `max_bytes` of compacted history.
+    /// Cancels the views and holds of reader kinds up to `max_kind` that retain at least
+    /// `max_bytes` of compacted history.
     pub fn cancel_views(&mut self, max_kind: ReaderKind, max_bytes: usize) {
         let compacted_bytes = self.recorded_bytes_at(self.retention.compacted);
         self.retention.cancel_views(max_kind, max_bytes, compacted_bytes);
     }
 
-    /// Keeps revision `from` and all later ones readable until the hold is released. The versions at `from` must not have been freed yet.
+    /// Keeps revision `from` and all later ones readable until the hold is released. The versions
+    /// at `from` must not have been freed yet.
     pub fn hold(&mut self, from: Revision, kind: ReaderKind) -> RevisionHold {
         RevisionHold(self.pin(from, kind))
     }
@@ -216,7 +240,9 @@ impl Store {
         self.retention.pins.contains_key(&hold.0)
     }
 
-    /// Excludes the history up to `revision` from the memory that counts against a hold. Otherwise, the compaction that follows a large delete would cancel the hold before the deleted keys were sent to the client.
+    /// Excludes the history up to `revision` from the memory that counts against a hold. Otherwise,
+    /// the compaction that follows a large delete would cancel the hold before the deleted keys
+    /// were sent to the client.
     pub fn exempt_history(&mut self, hold: &RevisionHold, revision: Revision) {
         let since_bytes = self.recorded_bytes_at(revision);
         self.retention.pins.entry(hold.0).and_modify(|pin| pin.since_bytes = since_bytes);
@@ -227,15 +253,18 @@ impl Store {
         self.retention.unpin(hold.0);
     }
 
-    /// Registers a reader of the keys at revision `from`, and returns the pin's id. Snapshots and backups need all readable events, and other readers only those after `from`.
+    /// Registers a reader of the keys at revision `from`, and returns the pin's id. Snapshots and
+    /// backups need all readable events, and other readers only those after `from`.
     pub(in crate::store) fn pin(&mut self, from: Revision, kind: ReaderKind) -> u64 {
         let has_events = kind >= ReaderKind::Backup && self.format > StoreFormat::FIRST;
         let first_event = if has_events { self.first_event() } else { Revision(from.0 + 1) };
-        let pin = RevisionPin { from, first_event, kind, since_bytes: self.recorded_bytes_at(from) };
+        let pin =
+            RevisionPin { from, first_event, kind, since_bytes: self.recorded_bytes_at(from) };
         self.retention.pin(pin)
     }
 
-    /// Returns the next page of a view, or `None` if the view was cancelled. A page ends once it has `max_bytes` of keys and values.
+    /// Returns the next page of a view, or `None` if the view was cancelled. A page ends once it
+    /// has `max_bytes` of keys and values.
     pub fn next_page(&mut self, view: &mut StoreView, max_bytes: usize) -> Option<ViewPage> {
         let pin = self.retention.pins.get(&view.pin)?;
         let mut page = ViewPage::default();
@@ -251,7 +280,8 @@ impl Store {
             return Some(ViewPage { section: Some(part), ..page });
         }
 
-        // Take the view's pinned versions out of the store while reading, to avoid a double borrow. Client views have none, and use an empty placeholder.
+        // Take the view's pinned versions out of the store while reading, to avoid a double borrow.
+        // Client views have none, and use an empty placeholder.
         let mut taken = self.retention.pinned_versions.remove(&view.pin);
         let mut placeholder = PinnedVersions::default();
         let pinned = taken.as_mut().unwrap_or(&mut placeholder);
@@ -266,9 +296,11 @@ impl Store {
             None => page.claims = view.claims.pop(),
         }
 
-        self.retention
-            .pinned_versions
-            .extend(taken.map(|updated| (view.pin, PinnedVersions { next_key: view.next.clone(), ..updated })));
+        self.retention.pinned_versions.extend(
+            taken.map(|updated| {
+                (view.pin, PinnedVersions { next_key: view.next.clone(), ..updated })
+            }),
+        );
 
         page.is_last = view.next.is_none()
             && !view.has_events
@@ -277,7 +309,8 @@ impl Store {
         Some(page)
     }
 
-    /// Fills `page` with keys from `start` on, merging the store's keys with those pinned for this view. Returns the key at which the next page begins, or `None` after the last key.
+    /// Fills `page` with keys from `start` on, merging the store's keys with those pinned for this
+    /// view. Returns the key at which the next page begins, or `None` after the last key.
     fn read_keys(
         &self,
         pin: &RevisionPin,
@@ -286,11 +319,13 @@ impl Store {
         max_bytes: usize,
         page: &mut ViewPage,
     ) -> Option<Vec<u8>> {
-        let mut stored = self.prefetched(self.sorted_index().range(start, None), pin.from).peekable();
+        let mut stored =
+            self.prefetched(self.sorted_index().range(start, None), pin.from).peekable();
         let mut bytes = 0;
         let mut visited = 0;
         while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
-            // A pinned key cannot be returned twice: versions are freed oldest first, so the store has no version of it left that is visible at the view's revision.
+            // A pinned key cannot be returned twice: versions are freed oldest first, so the store
+            // has no version of it left that is visible at the view's revision.
             let version = match pinned.take_key(stored.peek().map(|next| next.key())) {
                 Some(version) => Some(version),
                 None => self
@@ -308,7 +343,8 @@ impl Store {
         next.map(Version::key).min().map(<[u8]>::to_vec)
     }
 
-    /// Adds the next batch of deletes before revision `end` to the summary of deletes, because trimming may not have reached them yet. Returns the summary once it is complete.
+    /// Adds the next batch of deletes before revision `end` to the summary of deletes, because
+    /// trimming may not have reached them yet. Returns the summary once it is complete.
     fn read_summary(&mut self, view: &mut StoreView, end: Revision) -> Option<SnapshotSection> {
         let first = view.unsummarized.take()?.max(self.retention.trimmed_count);
         let events = self.events.iter_from((first - self.retention.trimmed_count) as usize);
@@ -322,11 +358,19 @@ impl Store {
         self.work.charge(visited);
 
         view.unsummarized = (visited == MAX_PAGE_KEYS).then_some(first + visited as u64);
-        view.unsummarized.is_none().then(|| SnapshotSection::Deletes(self.delete_summary.snapshot_part(view.revision)))
+        view.unsummarized
+            .is_none()
+            .then(|| SnapshotSection::Deletes(self.delete_summary.snapshot_part(view.revision)))
     }
 
-    /// Fills `page` with the next events of a snapshot: first those pinned for the view, then those still in the store. Returns whether more events remain.
-    fn read_history(&self, pinned: &mut PinnedVersions, max_bytes: usize, page: &mut ViewPage) -> bool {
+    /// Fills `page` with the next events of a snapshot: first those pinned for the view, then those
+    /// still in the store. Returns whether more events remain.
+    fn read_history(
+        &self,
+        pinned: &mut PinnedVersions,
+        max_bytes: usize,
+        page: &mut ViewPage,
+    ) -> bool {
         let first = pinned.next_event.saturating_sub(self.retention.trimmed_count) as usize;
         let end = pinned.history.end;
         let stored = self.prefetched(self.events.iter_from(first), self.next_revision());

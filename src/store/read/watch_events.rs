@@ -1,11 +1,12 @@
 //! Reads the puts and deletes in a range of keys in revision order, for watches.
 //!
-//! A watcher's position is a [`EventCursor`]. It holds no events and no pointers into the store, so it stays valid when a snapshot replaces the store.
+//! A watcher's position is an [`EventCursor`]. It holds no events and no pointers into the store,
+//! so it stays valid when a snapshot replaces the store.
 
 use smallvec::SmallVec;
 
-use crate::store::index::event_index::candidates;
 use super::range::{range_contains, upper_bound};
+use crate::store::index::event_index::candidates;
 use crate::store::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::Revision;
 
@@ -32,7 +33,8 @@ pub struct EventFilter {
     pub omits_puts: bool,
     /// Omits deletes.
     pub omits_deletes: bool,
-    /// If set, events after this revision include the previous version of their key (etcd's `prev_kv`).
+    /// If set, events after this revision include the previous version of their key (etcd's
+    /// `prev_kv`).
     pub previous_after: Option<Revision>,
 }
 
@@ -45,10 +47,12 @@ pub struct StoreEvent {
     pub previous: Option<Version>,
 }
 
-/// Events in revision order. A watcher that keeps up usually reads a single event, which is stored inline.
+/// Events in revision order. A watcher that keeps up usually reads a single event, which is stored
+/// inline.
 pub type StoreEvents = SmallVec<StoreEvent, 1>;
 
-/// The work that is left in the current time slice. A read makes some progress even with an empty budget.
+/// The work that is left in the current time slice. A read makes some progress even with an empty
+/// budget.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkBudget {
     /// The number of events and keys that may still be visited.
@@ -57,12 +61,14 @@ pub struct WorkBudget {
     pub bytes: usize,
 }
 
-/// The part of the history that watchers have not read yet. The store keeps it even after it is compacted.
+/// The part of the history that watchers have not read yet. The store keeps it even after it is
+/// compacted.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchedHistory {
     /// Events from this revision on are always kept.
     pub needed: Revision,
-    /// Events from this revision on are kept only while the compacted history takes less than `max_bytes`.
+    /// Events from this revision on are kept only while the compacted history takes less than
+    /// `max_bytes`.
     pub wanted: Revision,
     /// The memory limit for compacted history that is kept for slow watchers.
     pub max_bytes: usize,
@@ -75,7 +81,8 @@ impl EventCursor {
         EventCursor { revision, offset: 0 }
     }
 
-    /// Moves the cursor to the first event of `revision`, unless it is already in or past that revision.
+    /// Moves the cursor to the first event of `revision`, unless it is already in or past that
+    /// revision.
     pub fn advance_to(&mut self, revision: Revision) {
         if revision > self.revision {
             *self = EventCursor::at(revision);
@@ -94,7 +101,8 @@ impl EventFilter {
     /// Returns whether the event that wrote `version` must include the previous version of its key.
     #[must_use]
     pub fn wants_previous(&self, version: &Version) -> bool {
-        // A create (`writes == 1`) has no previous version. A lookup could wrongly find one, because an imported history may delete and recreate a key in the same revision.
+        // A create (`writes == 1`) has no previous version. A lookup could wrongly find one,
+        // because an imported history may delete and recreate a key in the same revision.
         self.previous_after.is_some_and(|after| version.revision() > after)
             && version.fields().writes != 1
     }
@@ -144,7 +152,8 @@ impl Store {
         self.count_live(&filter.key, upper_bound(&filter.range_end)) > 0
     }
 
-    /// Returns the first revision from which all events are still in memory. It may be below the compacted revision.
+    /// Returns the first revision from which all events are still in memory. It may be below the
+    /// compacted revision.
     #[must_use]
     pub fn first_kept_event(&self) -> Revision {
         self.retention.last_trimmed.next()
@@ -162,7 +171,9 @@ impl Store {
         self.versions_from(self.newest.get(key)?, revision).next()
     }
 
-    /// Reads the next matching events up to revision `last`, and moves the cursor past them. The result consists of whole revisions, unless a single revision exceeds the budget and is returned in parts.
+    /// Reads the next matching events up to revision `last`, and moves the cursor past them. The
+    /// result consists of whole revisions, unless a single revision exceeds the budget and is
+    /// returned in parts.
     ///
     /// # Errors
     /// When an event or a previous value that the filter may need has already been freed.
@@ -191,7 +202,8 @@ impl Store {
         Ok(events)
     }
 
-    /// Reads the events of a single key from its list of versions. Returns true if it has reached revision `last`.
+    /// Reads the events of a single key from its list of versions. Returns true if it has reached
+    /// revision `last`.
     fn read_key_events(
         &self,
         filter: &EventFilter,
@@ -216,7 +228,8 @@ impl Store {
         true
     }
 
-    /// Reads the events of a key range from the event queue. Returns true if it has reached revision `last`.
+    /// Reads the events of a key range from the event queue. Returns true if it has reached
+    /// revision `last`.
     fn read_range_events(
         &self,
         filter: &EventFilter,
@@ -227,7 +240,9 @@ impl Store {
     ) -> bool {
         let first = self.events.len() - self.events_from(*cursor).len();
         let end = self.events.len() - self.events_after(last).len();
-        // Watch streams that are offloaded to workers read all keys with their previous values, so prefetching those values pays off. Any other filter may match only a few of the next events.
+        // Watch streams that are offloaded to workers read all keys with their previous values, so
+        // prefetching those values pays off. Any other filter may match only a few of the next
+        // events.
         let wants_all_previous =
             filter.previous_after.is_some() && *filter.key == [0] && *filter.range_end == [0];
 
@@ -245,7 +260,8 @@ impl Store {
             let revision = self.events[at].revision();
             if budget.is_spent() && at > first {
                 if revision > cursor.revision {
-                    // Do not return a part of this revision. The next read starts it again from its first event.
+                    // Do not return a part of this revision. The next read starts it again from its
+                    // first event.
                     events.retain(|event| event.version.revision() < revision);
                     *cursor = EventCursor::at(revision);
                 } else {
@@ -270,8 +286,9 @@ impl Store {
         if !filter.matches(version) {
             return None;
         }
-        let previous =
-            filter.wants_previous(version).then(|| self.version_at(version, version.revision().prev()));
+        let previous = filter
+            .wants_previous(version)
+            .then(|| self.version_at(version, version.revision().prev()));
         let event = StoreEvent { version: version.clone(), previous: previous.flatten().cloned() };
         budget.spend(0, event.max_bytes());
         Some(event)

@@ -1,11 +1,17 @@
 //! Lets a watch start below the compacted revision, if it provably missed no event.
 //!
-//! etcd does not compact by default, so many programs cannot recover from a watch that is cancelled as compacted. The leader here compacts automatically, and that must not break the watches whose keys did not change.
+//! etcd does not compact by default, so many programs cannot recover from a watch that is cancelled
+//! as compacted. The leader here compacts automatically, and that must not break the watches whose
+//! keys did not change.
 //!
-//! Every change between the watch's start and the compacted revision leaves evidence. A put is still the key's version at the compacted revision, unless a later change has replaced it. A delete stays as a tombstone until it is trimmed, and then moves to the summary of deletes (`delete_summary.rs`). The check therefore reads the keys first and the summary last, so that it cannot miss a delete that is trimmed in between.
+//! Every change between the watch's start and the compacted revision leaves evidence. A put is
+//! still the key's version at the compacted revision, unless a later change has replaced it. A
+//! delete stays as a tombstone until it is trimmed, and then moves to the summary of deletes
+//! (`delete_summary.rs`). The check therefore reads the keys first and the summary last, so that it
+//! cannot miss a delete that is trimmed in between.
 
-use super::watch_events::{WorkBudget, EventFilter};
 use super::range::upper_bound;
+use super::watch_events::{EventFilter, WorkBudget};
 use crate::store::{Store, Version};
 use crate::types::Revision;
 
@@ -13,7 +19,8 @@ use crate::types::Revision;
 #[derive(Debug)]
 pub struct ResumeCheck {
     start: Revision,
-    /// The compacted revision when the check began. If the store is compacted further meanwhile, the watch may need another check.
+    /// The compacted revision when the check began. If the store is compacted further meanwhile,
+    /// the watch may need another check.
     compacted: Revision,
     /// The first key that was not visited, if the check has paused.
     next: Option<Box<[u8]>>,
@@ -30,13 +37,17 @@ pub enum ResumeOutcome {
     At {
         /// The first revision that the check has not covered.
         next: Revision,
-        /// A put at the watch's start revision, which must be sent first. etcd's Go client resumes a watch that has had no events at the revision at which it was created, and that revision may be a put of the watched key.
+        /// A put at the watch's start revision, which must be sent first. etcd's Go client resumes
+        /// a watch that has had no events at the revision at which it was created, and that
+        /// revision may be a put of the watched key.
         put: Option<Version>,
     },
 }
 
 impl Store {
-    /// Begins to check whether a watch can start at the compacted revision `start`. Returns `None` if it cannot, because a client requested that compaction, or the deletes since `start` are unknown.
+    /// Begins to check whether a watch can start at the compacted revision `start`. Returns `None`
+    /// if it cannot, because a client requested that compaction, or the deletes since `start` are
+    /// unknown.
     #[must_use]
     pub fn begin_resume_check(&self, start: Revision) -> Option<ResumeCheck> {
         let compacted = self.compacted();
@@ -44,7 +55,8 @@ impl Store {
         is_covered.then_some(ResumeCheck { start, compacted, next: None, put: None })
     }
 
-    /// Continues the check until the budget is used up. Returns the outcome once the check is complete.
+    /// Continues the check until the budget is used up. Returns the outcome once the check is
+    /// complete.
     pub fn advance_resume_check(
         &self,
         check: &mut ResumeCheck,
@@ -71,11 +83,19 @@ impl Store {
         outcome
     }
 
-    /// Returns whether the stored versions in the watched range show no missed event, or `None` if the check paused.
-    fn check_keys(&self, check: &mut ResumeCheck, filter: &EventFilter, pause_at: u64) -> Option<bool> {
+    /// Returns whether the stored versions in the watched range show no missed event, or `None` if
+    /// the check paused.
+    fn check_keys(
+        &self,
+        check: &mut ResumeCheck,
+        filter: &EventFilter,
+        pause_at: u64,
+    ) -> Option<bool> {
         if filter.range_end.is_empty() {
             return Some(
-                self.newest.get(&filter.key).is_none_or(|newest| self.missed_nothing(newest, check, filter)),
+                self.newest
+                    .get(&filter.key)
+                    .is_none_or(|newest| self.missed_nothing(newest, check, filter)),
             );
         }
 
@@ -95,8 +115,15 @@ impl Store {
         check.next.is_none().then_some(missed_nothing)
     }
 
-    /// Returns whether a key has no version between the watch's start and the compacted revision. One put at exactly the start is allowed if it can still be delivered, and is saved in `check`.
-    fn missed_nothing(&self, newest: &Version, check: &mut ResumeCheck, filter: &EventFilter) -> bool {
+    /// Returns whether a key has no version between the watch's start and the compacted revision.
+    /// One put at exactly the start is allowed if it can still be delivered, and is saved in
+    /// `check`.
+    fn missed_nothing(
+        &self,
+        newest: &Version,
+        check: &mut ResumeCheck,
+        filter: &EventFilter,
+    ) -> bool {
         let versions = self.versions_from(newest, check.start);
         let mut compacted = versions.take_while(|version| version.revision() <= self.compacted());
         compacted.all(|version| {

@@ -1,4 +1,5 @@
-//! Tests stores that were imported from etcd, where a key may change several times within one revision.
+//! Tests stores that were imported from etcd, where a key may change several times within one
+//! revision.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,10 @@ fn change(key: u8, is_put: bool, revision: Revision) -> Version {
 
 fn import(versions: &[Version]) -> Store {
     let mut store = Store::new(1, false, 1);
-    store.begin_load(IMPORTED, Some(HistoryStart { format: StoreFormat::LATEST, revision: IMPORTED }));
+    store.begin_load(
+        IMPORTED,
+        Some(HistoryStart { format: StoreFormat::LATEST, revision: IMPORTED }),
+    );
     store.load(&messages(versions, true));
     store.finish_load();
     store
@@ -30,7 +34,8 @@ fn replayed(history: &[Version], revision: u64) -> Vec<KeyValue> {
     messages(&Vec::from_iter(last.into_values().filter(|it| !it.is_deleted()).cloned()), true)
 }
 
-/// Reads all events that are available to a new watcher, with the smallest possible budget per read.
+/// Reads all events that are available to a new watcher, with the smallest possible budget per
+/// read.
 fn watched(store: &Store, filter: &EventFilter) -> Vec<Version> {
     let mut cursor = EventCursor::at(store.first_event());
     let mut found = Vec::new();

@@ -111,7 +111,8 @@ fn a_page_at_a_recent_revision_takes_one_step() {
 fn a_read_of_the_current_revision_restarts_when_its_versions_are_freed() {
     let mut store = filled(StoreFormat::LATEST, 10, "");
     let [mut present, mut past] = [0, 11].map(|revision| {
-        let mut reading = store.begin_read(RangeRequest { revision, ..prefix() }).expect("it is kept");
+        let mut reading =
+            store.begin_read(RangeRequest { revision, ..prefix() }).expect("it is kept");
         assert_eq!(store.advance_read(&mut reading, 2), Ok(false));
         reading
     });
@@ -167,7 +168,8 @@ fn defragmentation_moves_values_and_changes_nothing() {
     assert!(!new.ptr_eq(&old) && store.events.back().is_some_and(|event| event.ptr_eq(new)));
 }
 
-/// Returns a transaction with `operations` followed by a put, so that the limits for logged transactions apply.
+/// Returns a transaction with `operations` followed by a put, so that the limits for logged
+/// transactions apply.
 fn logged(operations: impl IntoIterator<Item = Request>) -> TxnRequest {
     let put = Request::RequestPut(PutRequest { key: "a".into(), ..PutRequest::default() });
     let success = operations.into_iter().chain([put]).map(|it| RequestOp { request: Some(it) });

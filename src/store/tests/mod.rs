@@ -1,4 +1,5 @@
-//! Unit and property tests of the store. In addition, the simulator compares the store's responses with those of a simple model.
+//! Unit and property tests of the store. In addition, the simulator compares the store's responses
+//! with those of a simple model.
 
 mod imported;
 mod limits;
@@ -56,7 +57,8 @@ fn all_at(store: &mut Store, revision: u64) -> Result<RangeResponse, StoreError>
     Ok(reading.response())
 }
 
-/// Returns the number of key visits that a transaction is charged for, or `None` if it is rejected. Planning pauses at every opportunity, which must not affect the charge.
+/// Returns the number of key visits that a transaction is charged for, or `None` if it is rejected.
+/// Planning pauses at every opportunity, which must not affect the charge.
 fn charge(store: &Store, request: TxnRequest) -> Option<usize> {
     let mut planner = txn::planner::TxnPlanner::new(request, false, store);
     while !planner.advance(store, 0).ok()? {}

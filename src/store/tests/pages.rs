@@ -1,4 +1,5 @@
-//! Tests the `count` in the pages of a paginated list, and the cost of computing it during concurrent writes.
+//! Tests the `count` in the pages of a paginated list, and the cost of computing it during
+//! concurrent writes.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,8 @@ impl List {
         List(RangeRequest { key, range_end, limit, sort_order: order.into(), ..Default::default() })
     }
 
-    /// Reads the next page without pausing. Returns the response's `count`, and the steps that the test counters recorded.
+    /// Reads the next page without pausing. Returns the response's `count`, and the steps that the
+    /// test counters recorded.
     fn next(&mut self, store: &mut Store) -> (usize, u64) {
         let mut reading = store.begin_read(self.0.clone()).expect("the revision is kept");
         let before = test_counters::total();
@@ -126,7 +128,11 @@ fn an_uncached_count_costs_as_much_as_the_later_writes_and_pauses() {
         assert!(steps < 600, "a turn takes {steps} steps");
     }
     assert_eq!(reading.response().count, KEYS as i64);
-    assert!(test_counters::total() - began < 2 * WRITES as u64, "{} steps", test_counters::total() - began);
+    assert!(
+        test_counters::total() - began < 2 * WRITES as u64,
+        "{} steps",
+        test_counters::total() - began
+    );
 }
 
 #[test]
@@ -144,7 +150,11 @@ fn a_poll_for_recent_changes_visits_only_their_chunks() {
         let mut reading = store.begin_read(request).expect("it is kept");
         let before = test_counters::total();
         while !store.advance_read(&mut reading, 10).expect("it is small") {}
-        assert!(test_counters::total() - before < KEYS as u64 / 8, "{} steps", test_counters::total() - before);
+        assert!(
+            test_counters::total() - before < KEYS as u64 / 8,
+            "{} steps",
+            test_counters::total() - before
+        );
 
         let response = reading.response();
         assert_eq!((response.kvs.len(), response.count), (keys, KEYS as i64 + 1));
@@ -213,7 +223,8 @@ fn plain_count(keys: &BTreeSet<Bytes>, request: &RangeRequest) -> usize {
     keys.iter().filter(|key| request.key <= **key && **key < request.range_end).count()
 }
 
-/// Applies a random command: usually a create, an overwrite or a delete of one key, and rarely a range delete.
+/// Applies a random command: usually a create, an overwrite or a delete of one key, and rarely a
+/// range delete.
 fn write(store: &mut Store, prng: &mut Prng) {
     let key = key(prng.below(8_000) as usize);
     store.apply(&match prng.below(1_000) {

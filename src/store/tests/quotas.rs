@@ -1,4 +1,5 @@
-//! Tests the usage accounting and the limits of prefix quotas. The service's tests cover which requests are accepted.
+//! Tests the usage accounting and the limits of prefix quotas. The service's tests cover which
+//! requests are accepted.
 
 use std::assert_matches;
 
@@ -61,7 +62,8 @@ fn the_number_of_quotas_is_limited_but_each_can_still_change() {
     let mut store = latest_format_store();
     let limit = |at: usize| PrefixQuota { prefix: at.to_string().into(), limit_bytes: 1 };
     let quotas = (1..MAX_QUOTAS).map(limit).collect();
-    store.load_section(crate::types::SnapshotSection::Quotas(crate::types::QuotaSection { quotas }));
+    store
+        .load_section(crate::types::SnapshotSection::Quotas(crate::types::QuotaSection { quotas }));
 
     assert_matches!(store.apply(&quota(b"last", 1)).result, Ok(CommandEffect::Changed));
     assert_matches!(store.apply(&quota(b"more", 1)).result, Err(StoreError::TooManyQuotas));

@@ -7,13 +7,15 @@ use crate::store::test_counters::accesses;
 const KEYS: usize = 20_000;
 const MIN_KEYS: usize = 100;
 
-/// Returns a key with a long prefix, under one of ten tenants. Consecutive numbers give keys that sort far apart.
+/// Returns a key with a long prefix, under one of ten tenants. Consecutive numbers give keys that
+/// sort far apart.
 fn scattered(number: usize) -> String {
     let id = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     format!("/registry/tenants/t{}/devices/{id:016x}", number % 10)
 }
 
-/// Fills a store as recovery does: before each put, it reports the number of remaining keys, so that the store may defer its sorted index.
+/// Fills a store as recovery does: before each put, it reports the number of remaining keys, so
+/// that the store may defer its sorted index.
 fn recovered(key: impl Fn(usize) -> String) -> Store {
     let mut store = latest_format_store();
     for number in 0..KEYS {
@@ -36,7 +38,8 @@ fn scattered_keys_are_sorted_once_in_short_steps() {
     let mut is_sorted = false;
     while !is_sorted {
         is_sorted = store.advance_sort(store.work() + 16);
-        longest = longest.max(test_counters::total() - std::mem::replace(&mut before, test_counters::total()));
+        longest = longest
+            .max(test_counters::total() - std::mem::replace(&mut before, test_counters::total()));
     }
     assert!(longest < (test_counters::total() - began) / 5, "a turn takes {longest} steps");
     let each = (test_counters::total() - began) / KEYS as u64;
@@ -72,7 +75,8 @@ fn the_index_is_not_deferred_for_ascending_keys_few_new_keys_or_readers() {
     store.close(&view);
     assert!(store.defer_sorted_index(KEYS, MIN_KEYS).is_some());
 
-    // A log that has needed the sorted index once will probably need it again, so the index is not deferred.
+    // A log that has needed the sorted index once will probably need it again, so the index is not
+    // deferred.
     let mut store = filled();
     store.apply(&delete_range(b'a', b'b'));
     assert!(store.defer_sorted_index(KEYS, MIN_KEYS).is_none());
@@ -91,7 +95,8 @@ fn a_range_command_pauses_until_the_index_is_built() {
     assert!(pause_count > 50 && store.has_sorted_index(), "{pause_count} turns");
 }
 
-/// Returns a random key that is hard to sort: such keys are prefixes of each other, end with zeros, or differ only after many bytes.
+/// Returns a random key that is hard to sort: such keys are prefixes of each other, end with zeros,
+/// or differ only after many bytes.
 fn awkward(prng: &mut Prng) -> Bytes {
     let mut key = vec![b'a' + prng.below(3) as u8];
     key.resize([1, 15, 40][prng.below(3) as usize], 0);

@@ -1,16 +1,25 @@
-//! Tests watches that start below the compacted revision, and the summary of deletes that they rely on.
+//! Tests watches that start below the compacted revision, and the summary of deletes that they rely
+//! on.
 
 use super::*;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::types::{SnapshotSection, UserId};
 
-/// Checks whether a watch on a range can resume at `start`, and returns the outcome. The check pauses at every opportunity.
+/// Checks whether a watch on a range can resume at `start`, and returns the outcome. The check
+/// pauses at every opportunity.
 fn resume(store: &Store, (key, range_end): (&[u8], &[u8]), start: u64) -> ResumeOutcome {
     let key = key.into();
     let range_end = range_end.into();
-    let filter =
-        EventFilter { key, range_end, omits_puts: false, omits_deletes: false, previous_after: None };
-    let Some(mut check) = store.begin_resume_check(Revision(start)) else { return ResumeOutcome::Missed };
+    let filter = EventFilter {
+        key,
+        range_end,
+        omits_puts: false,
+        omits_deletes: false,
+        previous_after: None,
+    };
+    let Some(mut check) = store.begin_resume_check(Revision(start)) else {
+        return ResumeOutcome::Missed;
+    };
     loop {
         if let Some(outcome) =
             store.advance_resume_check(&mut check, &filter, &mut WorkBudget { visits: 1, bytes: 1 })
@@ -89,7 +98,10 @@ fn a_compaction_that_a_client_has_requested_cancels_and_keeps_no_name() {
     }
     store.apply(&Command::Compact(Revision(4)));
     while store.trim() {}
-    assert_eq!(resume(&store, (b"quiet", b""), 2), ResumeOutcome::At { next: Revision(5), put: None });
+    assert_eq!(
+        resume(&store, (b"quiet", b""), 2),
+        ResumeOutcome::At { next: Revision(5), put: None }
+    );
 
     store.apply(&Command::AsUser(UserId::NOBODY, Box::new(Command::Compact(Revision(5)))));
     assert_eq!(resume(&store, (b"quiet", b""), 4), ResumeOutcome::Missed);
@@ -106,7 +118,8 @@ fn store_after(commands: impl IntoIterator<Item = Command>) -> Store {
     store
 }
 
-/// Returns whether a snapshot or a backup contains the key "secret", in a version or in the summary of deletes.
+/// Returns whether a snapshot or a backup contains the key "secret", in a version or in the summary
+/// of deletes.
 fn saves_secret(store: &mut Store, reader: ReaderKind) -> bool {
     let mut view = store.open_snapshot(reader);
     let mut keys = Vec::new();
@@ -150,7 +163,8 @@ fn a_watch_still_gets_the_delete_at_which_a_client_has_compacted() {
     assert_eq!(store.first_event(), Revision(3));
     assert_eq!(events_after(&store, Revision(2)), [(b's', 3)]);
 
-    // The snapshot omits the delete, so a member restored from it cancels the same watch as compacted.
+    // The snapshot omits the delete, so a member restored from it cancels the same watch as
+    // compacted.
     let copy = restored(&mut store);
     assert_eq!(resume(&copy, (b"secret", b""), 3), ResumeOutcome::Missed);
     assert_eq!((copy.first_event(), copy.history_hash()), (Revision(4), store.history_hash()));
@@ -185,7 +199,8 @@ fn a_requested_compaction_keeps_the_watches_that_need_no_erased_name() {
     assert_eq!(resume(&store, (b"quiet", b""), 4), quiet);
     assert_eq!(resume(&store, (b"b", b""), 5), ResumeOutcome::Missed);
 
-    // Revision 4 has a put but no delete, so a watch can still resume there after a client compacts to it.
+    // Revision 4 has a put but no delete, so a watch can still resume there after a client compacts
+    // to it.
     let compactions = [requested_compaction(4), Command::Compact(Revision(6))];
     let store = store_after(writes().into_iter().chain(compactions));
     assert_eq!(resume(&store, (b"quiet", b""), 4), quiet);
@@ -224,5 +239,10 @@ fn the_summary_of_many_deletes_is_small_and_excludes_an_unchanged_adjacent_prefi
                 <= 1 << 20
         );
     }
-    assert!(!summary.may_have_delete(b"registry/", b"registry0", Revision(1), &WorkMeter::default()));
+    assert!(!summary.may_have_delete(
+        b"registry/",
+        b"registry0",
+        Revision(1),
+        &WorkMeter::default()
+    ));
 }

@@ -1,11 +1,13 @@
-//! Tests how many hashes, lookups, allocations and cache misses are caused by writes, trimming, snapshots and watches.
+//! Tests how many hashes, lookups, allocations and cache misses are caused by writes, trimming,
+//! snapshots and watches.
 
 use super::*;
 use crate::store::test_counters::{AccessCounts, accesses};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, Term};
 
 const KEYS: usize = 2_000;
-/// The tolerance for the expected counts. For example, a prefetch may hit another key with a similar hash.
+/// The tolerance for the expected counts. For example, a prefetch may hit another key with a
+/// similar hash.
 const TOLERANCE: usize = KEYS / 50;
 
 fn entry_of(commands: impl IntoIterator<Item = Command>) -> Entry {
@@ -41,14 +43,16 @@ fn written(times: usize) -> Store {
 fn a_put_hashes_its_key_once_and_looks_it_up_once_in_each_table() {
     let mut store = latest_format_store();
     let entry = puts();
-    // Reserve capacity first: a hash table segment that grows reads its other keys, which would distort the counts.
+    // Reserve capacity first: a hash table segment that grows reads its other keys, which would
+    // distort the counts.
     store.newest.reserve(16 * KEYS);
     store.older.reserve(16 * KEYS);
 
     let created = accesses(|| drop(apply_entry(&mut store, &entry)));
     assert_eq!((created.hashes, created.lookups), (KEYS, KEYS));
 
-    // Repeat to cover every case: the first overwrite adds the key to the table of replaced versions, the second allocates its queue, and the third appends to that queue.
+    // Repeat to cover every case: the first overwrite adds the key to the table of replaced
+    // versions, the second allocates its queue, and the third appends to that queue.
     for _ in 0..3 {
         let AccessCounts { hashes, lookups: look_ups, misses } =
             accesses(|| drop(apply_entry(&mut store, &entry)));
@@ -73,7 +77,8 @@ fn a_put_allocates_only_its_version_and_seldom_a_longer_queue() {
     let mut store = written(3);
     let entry = puts();
 
-    // Each key's queue of replaced versions starts with capacity 4 and then doubles, which costs the second allocation.
+    // Each key's queue of replaced versions starts with capacity 4 and then doubles, which costs
+    // the second allocation.
     for each in [1, 1, 2, 1, 1, 1, 2] {
         let counted = allocation_counter::measure(|| drop(apply_entry(&mut store, &entry)));
         let expected = each * KEYS..each * KEYS + TOLERANCE;
@@ -122,7 +127,8 @@ fn a_read_of_all_events_prefetches_the_values_that_they_replaced() {
     let store = written(3);
     let key = [0].into();
     let range_end = [0].into();
-    let all = EventFilter { key, range_end, previous_after: Some(Revision(0)), ..EventFilter::default() };
+    let all =
+        EventFilter { key, range_end, previous_after: Some(Revision(0)), ..EventFilter::default() };
     let cursor = &mut EventCursor::at(Revision(2 + 2 * KEYS as u64));
     let budget = &mut WorkBudget { visits: usize::MAX, bytes: usize::MAX };
 

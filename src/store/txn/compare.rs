@@ -2,12 +2,13 @@
 
 use std::cmp::Ordering;
 
-use crate::store::work_meter::COMPARED_BYTES_PER_UNIT;
-use crate::store::{VersionFields, Store, Version};
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::store::work_meter::COMPARED_BYTES_PER_UNIT;
+use crate::store::{Store, Version, VersionFields};
 
-/// Returns the operand of a compare if it is a byte string, and an empty slice otherwise. The compare's target is ignored.
+/// Returns the operand of a compare if it is a byte string, and an empty slice otherwise. The
+/// compare's target is ignored.
 pub(super) fn expected_value(compare: &Compare) -> &[u8] {
     match &compare.target_union {
         Some(TargetUnion::Value(expected)) => expected,
@@ -15,9 +16,15 @@ pub(super) fn expected_value(compare: &Compare) -> &[u8] {
     }
 }
 
-/// Evaluates a compare against the `version` of one key. For a missing key, the version number, the revisions and the lease count as 0.
-pub(super) fn evaluate_compare(compare: &Compare, version: Option<&Version>, store: &Store) -> bool {
-    let number = |field: fn(VersionFields<'_>) -> i64| version.map(Version::fields).map_or(0, field);
+/// Evaluates a compare against the `version` of one key. For a missing key, the version number, the
+/// revisions and the lease count as 0.
+pub(super) fn evaluate_compare(
+    compare: &Compare,
+    version: Option<&Version>,
+    store: &Store,
+) -> bool {
+    let number =
+        |field: fn(VersionFields<'_>) -> i64| version.map(Version::fields).map_or(0, field);
 
     // If the operand's type does not match the target, the operand counts as 0 or as empty.
     let expected = match (compare.target(), &compare.target_union) {
@@ -35,7 +42,9 @@ pub(super) fn evaluate_compare(compare: &Compare, version: Option<&Version>, sto
         (CompareTarget::Lease, _) => number(|item| item.lease).cmp(&expected),
         (CompareTarget::Value, Some(version)) => {
             let expected = expected_value(compare);
-            // Verify the checksum only if the stored value is not much longer than the operand. Verification reads the whole value, so a small request could otherwise force the store to read gigabytes.
+            // Verify the checksum only if the stored value is not much longer than the operand.
+            // Verification reads the whole value, so a small request could otherwise force the
+            // store to read gigabytes.
             if version.value_bytes() <= expected.len() + COMPARED_BYTES_PER_UNIT {
                 store.verify_version(version);
             }

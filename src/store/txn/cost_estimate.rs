@@ -1,28 +1,37 @@
-//! Estimates the cost of a transaction, so that admission control can limit it before it is proposed.
+//! Estimates the cost of a transaction, so that admission control can limit it before it is
+//! proposed.
 //!
-//! Writes ahead of it in the log may change the result of its compares, so both branches are counted.
+//! Writes ahead of it in the log may change the result of its compares, so both branches are
+//! counted.
 //!
-//! Apply also limits each transaction, by a charge that depends only on replicated state (`planner.rs`). The formula for that charge cannot change within a released format, so work that it overlooks is limited here instead ([`Store::check_uncharged_work`]).
+//! Apply also limits each transaction, by a charge that depends only on replicated state
+//! (`planner.rs`). The formula for that charge cannot change within a released format, so work that
+//! it overlooks is limited here instead ([`Store::check_uncharged_work`]).
 //!
-//! A put with `ignore_value` copies a value that is not in the log, and whose size is unknown until the put is applied. It is therefore counted as the largest possible value. As a result, a member has only about 30 such puts in flight, and fewer near its memory limit. Additional ones wait for memory, as other puts do.
+//! A put with `ignore_value` copies a value that is not in the log, and whose size is unknown until
+//! the put is applied. It is therefore counted as the largest possible value. As a result, a member
+//! has only about 30 such puts in flight, and fewer near its memory limit. Additional ones wait for
+//! memory, as other puts do.
 
 use bytes::Bytes;
 
 use super::compare::expected_value;
 use super::planner::{MAX_COMPARED_BYTES, MAX_TXN_VISITS, can_widen, max_overlap, range_of};
-use crate::store::read::range_results::max_encoded_bytes;
-use crate::store::work_meter::VISIT_BYTES;
-use crate::store::read::range::upper_bound;
-use crate::store::{Store, StoreError, Version};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
-use crate::types::{StoreFormat, MAX_TXN_BYTES};
+use crate::store::read::range::upper_bound;
+use crate::store::read::range_results::max_encoded_bytes;
+use crate::store::work_meter::VISIT_BYTES;
+use crate::store::{Store, StoreError, Version};
+use crate::types::{MAX_TXN_BYTES, StoreFormat};
 
 /// The maximum number of bytes that a transaction may read.
 const MAX_READ_BYTES: usize = MAX_TXN_VISITS * VISIT_BYTES;
-/// The maximum number of tombstones that a transaction may skip in reads at past revisions. The range with the most tombstones is not counted, because skipping them once is cheaper than their delete was.
+/// The maximum number of tombstones that a transaction may skip in reads at past revisions. The
+/// range with the most tombstones is not counted, because skipping them once is cheaper than their
+/// delete was.
 const MAX_SKIPPED_TOMBSTONES: usize = 4 * MAX_TXN_VISITS;
 
 /// The estimated cost of a transaction on the current data.
@@ -32,7 +41,8 @@ pub struct TxnCost {
     pub keys: usize,
     /// The size of the response.
     pub bytes: usize,
-    /// True if the transaction visits ranges, so its cost grows if keys are added before it is applied.
+    /// True if the transaction visits ranges, so its cost grows if keys are added before it is
+    /// applied.
     pub has_ranges: bool,
 }
 
@@ -54,7 +64,8 @@ struct CostEstimator<'a> {
 }
 
 impl Store {
-    /// Estimates the cost of a transaction. Returns `None` if the cost is near or above the limit for one transaction, or if estimating takes more than `max_work`.
+    /// Estimates the cost of a transaction. Returns `None` if the cost is near or above the limit
+    /// for one transaction, or if estimating takes more than `max_work`.
     #[must_use]
     pub fn estimate_cost(&self, request: &TxnRequest, max_work: usize) -> Option<TxnCost> {
         let work_before = self.work();
@@ -69,7 +80,9 @@ impl Store {
         (keys <= MAX_TXN_VISITS).then_some(TxnCost { keys, bytes, has_ranges })
     }
 
-    /// Limits the work that apply does not charge a transaction for: skipping tombstones in reads at past revisions, and sorting by value in older formats. The check itself takes up to [`MAX_TXN_VISITS`] work units.
+    /// Limits the work that apply does not charge a transaction for: skipping tombstones in reads
+    /// at past revisions, and sorting by value in older formats. The check itself takes up to
+    /// [`MAX_TXN_VISITS`] work units.
     ///
     /// # Errors
     /// When the transaction would delay the writes of all members for too long.
@@ -83,8 +96,8 @@ impl Store {
             if range.revision > 0 {
                 let start = &range.key;
                 let end = upper_bound(&range.range_end);
-                let deleted =
-                    self.sorted_index().count_with_tombstones(start, end, &self.work) - self.count_live(start, end);
+                let deleted = self.sorted_index().count_with_tombstones(start, end, &self.work)
+                    - self.count_live(start, end);
                 skipped = skipped + deleted;
                 max_skipped = max_skipped.max(deleted);
             }
@@ -108,7 +121,8 @@ impl Store {
         Ok(())
     }
 
-    /// Returns `range` with a future revision replaced by the current one. The requested revision may exist by the time the transaction is applied, so the read must still be estimated.
+    /// Returns `range` with a future revision replaced by the current one. The requested revision
+    /// may exist by the time the transaction is applied, so the read must still be estimated.
     fn clamp_revision(&self, range: &RangeRequest) -> RangeRequest {
         RangeRequest {
             revision: range.revision.min(self.revision.0.cast_signed()),
@@ -116,7 +130,8 @@ impl Store {
         }
     }
 
-    /// Returns the number of keys that a transaction would delete now, if it consists of a single delete without compares. Returns 0 for any other transaction.
+    /// Returns the number of keys that a transaction would delete now, if it consists of a single
+    /// delete without compares. Returns 0 for any other transaction.
     #[must_use]
     pub fn plain_delete_key_count(&self, request: &TxnRequest) -> usize {
         let ([], [RequestOp { request: Some(Request::RequestDeleteRange(delete)) }]) =
@@ -132,7 +147,8 @@ impl Store {
 }
 
 impl CostEstimator<'_> {
-    /// Adds the cost of the compares and of both branches. Returns `None` if the estimate is abandoned.
+    /// Adds the cost of the compares and of both branches. Returns `None` if the estimate is
+    /// abandoned.
     fn add_txn(&mut self, request: &TxnRequest) -> Option<()> {
         for compare in &request.compare {
             if compare.range_end.is_empty() {
@@ -174,7 +190,8 @@ impl CostEstimator<'_> {
 
     fn add_read(&mut self, range: &RangeRequest) -> Option<()> {
         if range.range_end.is_empty() && range.revision <= 0 {
-            // Every Kubernetes update contains such a single-key read, so this path avoids allocating.
+            // Every Kubernetes update contains such a single-key read, so this path avoids
+            // allocating.
             self.store.work.charge(1);
             let found = self.store.get(&range.key).filter(|_| !range.count_only);
             self.sum.bytes += found.map_or(0, |version| max_encoded_bytes(version, range));
@@ -182,13 +199,17 @@ impl CostEstimator<'_> {
         }
 
         // A read at a compacted revision fails when it is applied, so it costs nothing.
-        let Ok(mut reading) = self.store.begin_read(self.store.clamp_revision(range)) else { return Some(()) };
+        let Ok(mut reading) = self.store.begin_read(self.store.clamp_revision(range)) else {
+            return Some(());
+        };
         let is_range = !range.range_end.is_empty();
         self.sum.has_ranges |= is_range;
         if is_range && range.revision > 0 {
-            // At a past revision, apply counts all keys that the range may have had, regardless of the limit.
+            // At a past revision, apply counts all keys that the range may have had, regardless of
+            // the limit.
             let end = upper_bound(&range.range_end);
-            self.sum.keys += self.store.sorted_index().count_with_tombstones(&range.key, end, &self.store.work);
+            self.sum.keys +=
+                self.store.sorted_index().count_with_tombstones(&range.key, end, &self.store.work);
         }
 
         for delete in self.deletes.iter().take_while(|_| can_widen(range)) {
@@ -197,7 +218,8 @@ impl CostEstimator<'_> {
             self.check_work_limit()?;
         }
 
-        let is_complete = self.store.visit_range(&mut reading, self.work_limit, MAX_READ_BYTES, true);
+        let is_complete =
+            self.store.visit_range(&mut reading, self.work_limit, MAX_READ_BYTES, true);
         self.sum.bytes += reading.results.encoded_bytes;
         is_complete.then_some(())
     }
@@ -219,13 +241,16 @@ fn range_reads(request: &TxnRequest) -> Vec<&RangeRequest> {
     ranges.collect()
 }
 
-/// Returns an upper bound on the bytes that a transaction's puts with `ignore_value` copy from existing values. The bound does not look at the stored values, because they may grow before the transaction is applied.
+/// Returns an upper bound on the bytes that a transaction's puts with `ignore_value` copy from
+/// existing values. The bound does not look at the stored values, because they may grow before the
+/// transaction is applied.
 #[must_use]
 pub fn max_copied_bytes(request: &TxnRequest) -> usize {
     (max_ignore_value_puts(request) * MAX_TXN_BYTES).min(MAX_READ_BYTES)
 }
 
-/// Returns the maximum number of puts with `ignore_value` that a transaction can execute, over all choices of branches.
+/// Returns the maximum number of puts with `ignore_value` that a transaction can execute, over all
+/// choices of branches.
 fn max_ignore_value_puts(request: &TxnRequest) -> usize {
     let per_branch = [&request.success, &request.failure].map(|operations| {
         let counts = operations.iter().map(|operation| match &operation.request {

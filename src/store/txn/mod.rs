@@ -1,21 +1,23 @@
-//! Executes etcd transactions after they have been planned (`planner.rs`). Planning has checked everything, so execution cannot fail.
+//! Executes etcd transactions after they have been planned (`planner.rs`). Planning has checked
+//! everything, so execution cannot fail.
 //!
-//! Execution may pause between two operations, and within an operation on a range. All writes get the next revision, and the store advances to that revision only after the last write. Readers therefore see all of the writes or none.
+//! Execution may pause between two operations, and within an operation on a range. All writes get
+//! the next revision, and the store advances to that revision only after the last write. Readers
+//! therefore see all of the writes or none.
 
-pub(super) mod read_only_txn;
-pub(super) mod write_growth;
+pub(super) mod compare;
 pub(super) mod cost_estimate;
 pub(super) mod planner;
-pub(super) mod compare;
+pub(super) mod read_only_txn;
 pub(super) mod validate;
+pub(super) mod write_growth;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use planner::TxnPlanner;
-use super::work_meter::VISIT_BYTES;
 use super::read::range::{RangeRead, upper_bound};
+use super::work_meter::VISIT_BYTES;
 use super::{Store, StoreError, Version, messages};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -25,6 +27,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::mvccpb::KeyValue;
 use crate::types::Revision;
+use planner::TxnPlanner;
 
 /// The maximum number of keys that one step of a delete visits.
 pub(super) const DELETE_STEP_KEYS: usize = 256;
@@ -41,7 +44,8 @@ pub(super) enum RunningTxn {
 /// A transaction that is being executed.
 #[derive(Debug)]
 pub(super) struct TxnExecution {
-    /// The revision at which reads see the store. After the first write it is the revision of the writes, so that later reads see them.
+    /// The revision at which reads see the store. After the first write it is the revision of the
+    /// writes, so that later reads see them.
     revision: Revision,
     /// False if no client waits for the response on this member.
     responds: bool,
@@ -52,7 +56,8 @@ pub(super) struct TxnExecution {
     outer: Vec<TxnResponse>,
 }
 
-/// One step in the plan of a transaction. An operation that is not finished pushes its continuation to the front of the plan.
+/// One step in the plan of a transaction. An operation that is not finished pushes its continuation
+/// to the front of the plan.
 #[derive(Debug)]
 pub(super) enum TxnStep {
     /// Starts the response of the transaction, or of a nested one.
@@ -69,7 +74,8 @@ pub(super) enum TxnStep {
     OmittedRange,
     /// Continues a range read.
     Reading(Box<RangeRead>),
-    /// Converts the results of a completed read to messages, and appends them to those converted so far.
+    /// Converts the results of a completed read to messages, and appends them to those converted so
+    /// far.
     Respond(Box<RangeRead>, Vec<KeyValue>),
 }
 
@@ -112,12 +118,15 @@ pub(super) fn put_key(operation: &RequestOp) -> Option<&[u8]> {
 }
 
 impl RunningTxn {
-    /// Begins a [validated](super::check_txn) transaction. If `responds` is false, no response is built.
+    /// Begins a [validated](super::check_txn) transaction. If `responds` is false, no response is
+    /// built.
     pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> RunningTxn {
         RunningTxn::Planning(TxnPlanner::new(request, responds, store))
     }
 
-    /// Continues the transaction until the work meter reaches `pause_at`. Once it is complete, returns the response and a revision: that of its writes, or the one that it read if it wrote nothing.
+    /// Continues the transaction until the work meter reaches `pause_at`. Once it is complete,
+    /// returns the response and a revision: that of its writes, or the one that it read if it wrote
+    /// nothing.
     pub(super) fn advance(
         &mut self,
         store: &mut Store,
@@ -145,7 +154,8 @@ impl RunningTxn {
 }
 
 impl Store {
-    /// Runs the steps of the plan until the work meter reaches `pause_at`. Returns the response after the last step.
+    /// Runs the steps of the plan until the work meter reaches `pause_at`. Returns the response
+    /// after the last step.
     fn execute(&mut self, execution: &mut TxnExecution, pause_at: u64) -> Option<TxnResponse> {
         while let Some(step) = execution.plan.pop_front() {
             let response = self.run_step(step, execution, pause_at);
@@ -164,8 +174,14 @@ impl Store {
         execution.response.take()
     }
 
-    /// Runs one step. Returns the response of the step's operation if that operation is now finished.
-    fn run_step(&mut self, step: TxnStep, execution: &mut TxnExecution, pause_at: u64) -> Option<Response> {
+    /// Runs one step. Returns the response of the step's operation if that operation is now
+    /// finished.
+    fn run_step(
+        &mut self,
+        step: TxnStep,
+        execution: &mut TxnExecution,
+        pause_at: u64,
+    ) -> Option<Response> {
         let TxnExecution { revision, responds, plan, response, outer } = execution;
         match step {
             TxnStep::Begin { succeeded } => {
@@ -182,7 +198,8 @@ impl Store {
             TxnStep::Delete(delete) => {
                 self.counts.deletes += 1;
                 if !delete.range_end.is_empty() {
-                    self.older.reserve(self.count_live(&delete.key, upper_bound(&delete.range_end)));
+                    self.older
+                        .reserve(self.count_live(&delete.key, upper_bound(&delete.range_end)));
                 }
                 return self.continue_delete(
                     delete,
@@ -197,7 +214,9 @@ impl Store {
             TxnStep::Range(range) => {
                 plan.push_front(TxnStep::Reading(Box::new(RangeRead::new(range, *revision))));
             }
-            TxnStep::OmittedRange => return Some(Response::ResponseRange(RangeResponse::default())),
+            TxnStep::OmittedRange => {
+                return Some(Response::ResponseRange(RangeResponse::default()));
+            }
             TxnStep::Reading(mut reading) => {
                 if self.visit_range(&mut reading, pause_at, usize::MAX, true) {
                     reading.finish();
@@ -220,7 +239,8 @@ impl Store {
         None
     }
 
-    /// Appends `versions` to a response. Large values are shared rather than copied here, but are still charged, because the transport will copy them.
+    /// Appends `versions` to a response. Large values are shared rather than copied here, but are
+    /// still charged, because the transport will copy them.
     fn add_messages(&self, versions: &[Version], has_values: bool, kvs: &mut Vec<KeyValue>) {
         let added = messages(versions, has_values);
         let bytes: usize = added.iter().map(|item| item.key.len() + item.value.len()).sum();
@@ -256,7 +276,8 @@ impl Store {
         PutResponse { header: header(at), prev_kv: returned.pop() }
     }
 
-    /// Deletes the next batch of keys in a range. Returns the response after the last batch, and otherwise schedules the continuation.
+    /// Deletes the next batch of keys in a range. Returns the response after the last batch, and
+    /// otherwise schedules the continuation.
     fn continue_delete(
         &mut self,
         mut request: DeleteRangeRequest,

@@ -1,4 +1,5 @@
-//! Plans a transaction before any of it is executed: evaluates the compares, and checks that the chosen operations can succeed. Execution then cannot fail halfway.
+//! Plans a transaction before any of it is executed: evaluates the compares, and checks that the
+//! chosen operations can succeed. Execution then cannot fail halfway.
 //!
 //! ```text
 //!   compare ──> check each chosen operation ──> check the quotas ──> execute
@@ -6,9 +7,13 @@
 //!                 a nested transaction: compare ──> ...
 //! ```
 //!
-//! A transaction is [charged](TxnPlanner::charge) for the keys that it visits, and rejected if the charge exceeds a limit. All members must reject the same transactions, so the charge depends only on replicated state, and its formula is part of the log format.
+//! A transaction is [charged](TxnPlanner::charge) for the keys that it visits, and rejected if the
+//! charge exceeds a limit. All members must reject the same transactions, so the charge depends
+//! only on replicated state, and its formula is part of the log format.
 //!
-//! The actual work differs between members, and is counted separately on the store's work meter. Each loop over keys pauses when the meter reaches the caller's limit, and leaves a [`PlannerTask`] from which to continue.
+//! The actual work differs between members, and is counted separately on the store's work meter.
+//! Each loop over keys pauses when the meter reaches the caller's limit, and leaves a
+//! [`PlannerTask`] from which to continue.
 //!
 //! Only the member that received the request builds the response.
 
@@ -19,36 +24,41 @@ use std::vec;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::compare::{expected_value, evaluate_compare};
-use crate::store::read::range_results::{has_filters, stops_at_limit};
-use crate::store::work_meter::{KEY_TESTS_PER_UNIT, VISIT_BYTES};
-use crate::store::quotas::QuotaGrowth;
-use crate::store::read::range::{RangeRead, range_contains, upper_bound};
 use super::TxnStep;
-use crate::store::{Store, StoreError, Version};
+use super::compare::{evaluate_compare, expected_value};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::types::{StoreFormat, Revision};
+use crate::store::quotas::QuotaGrowth;
+use crate::store::read::range::{RangeRead, range_contains, upper_bound};
+use crate::store::read::range_results::{has_filters, stops_at_limit};
+use crate::store::work_meter::{KEY_TESTS_PER_UNIT, VISIT_BYTES};
+use crate::store::{Store, StoreError, Version};
+use crate::types::{Revision, StoreFormat};
 
 /// The maximum number of key visits that one transaction may be charged for.
 pub const MAX_TXN_VISITS: usize = 1 << 16;
-/// The maximum number of bytes that a writing transaction may be charged for sorting by value. Each value is charged once per step of a binary search among the results so far. The limit is high enough to sort the largest allowed response.
+/// The maximum number of bytes that a writing transaction may be charged for sorting by value. Each
+/// value is charged once per step of a binary search among the results so far. The limit is high
+/// enough to sort the largest allowed response.
 pub(super) const MAX_COMPARED_BYTES: usize = 512 << 20;
 /// The maximum size of a transaction's response.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// Counting the keys of a range is charged as one key visit per this many keys.
 const COUNTED_KEYS_PER_VISIT: usize = 1024;
 
-/// The state of a transaction while its compares are evaluated and its operations are checked. The result is a plan of steps to execute.
+/// The state of a transaction while its compares are evaluated and its operations are checked. The
+/// result is a plan of steps to execute.
 #[derive(Debug)]
 pub(in crate::store) struct TxnPlanner {
     /// The revision at which the transaction reads.
     pub(in crate::store) revision: Revision,
-    /// False if no client waits for the response on this member. Reads are then left out of the plan.
+    /// False if no client waits for the response on this member. Reads are then left out of the
+    /// plan.
     pub(in crate::store) responds: bool,
-    /// True if the caller reads the ranges itself. The plan then has an empty response for each range.
+    /// True if the caller reads the ranges itself. The plan then has an empty response for each
+    /// range.
     omits_reads: bool,
     pub(super) plan: VecDeque<TxnStep>,
     /// A stack of the remaining planning work. The last task runs next.
@@ -57,7 +67,8 @@ pub(in crate::store) struct TxnPlanner {
     pub(in crate::store) visits_left: usize,
     /// The number of bytes that the transaction may still be charged for sorting by value.
     sort_bytes_left: usize,
-    /// The first error found. Planning continues after it, and fails with `LargeTxn` instead if the charge then exceeds its limit.
+    /// The first error found. Planning continues after it, and fails with `LargeTxn` instead if the
+    /// charge then exceeds its limit.
     first_error: Option<StoreError>,
     /// The keys put by the operations planned so far, each with the size of its key and value.
     puts: BTreeMap<Bytes, usize>,
@@ -65,14 +76,17 @@ pub(in crate::store) struct TxnPlanner {
     deletes: Vec<(Bytes, Bytes)>,
     /// An upper bound on the bytes read by the operations planned so far.
     read_bytes: usize,
-    /// An upper bound on the bytes put by the operations planned so far. Later reads in the transaction may return them.
+    /// An upper bound on the bytes put by the operations planned so far. Later reads in the
+    /// transaction may return them.
     put_bytes: usize,
     quota_growth: QuotaGrowth,
 }
 
 #[derive(Debug)]
 enum PlannerTask {
-    /// Evaluates the compares from index `next` on. When a compare over a range pauses, its `key` is replaced by the next key to visit, and `has_keys` records whether the range had any key so far.
+    /// Evaluates the compares from index `next` on. When a compare over a range pauses, its `key`
+    /// is replaced by the next key to visit, and `has_keys` records whether the range had any key
+    /// so far.
     Compare {
         request: TxnRequest,
         next: usize,
@@ -83,44 +97,60 @@ enum PlannerTask {
     Read(Box<TxnRead>),
 }
 
-/// A read whose cost and response size are being determined: a range request, or a delete with `prev_kv`.
+/// A read whose cost and response size are being determined: a range request, or a delete with
+/// `prev_kv`.
 #[derive(Debug)]
 struct TxnRead {
     reading: RangeRead,
     delete: Option<DeleteRangeRequest>,
-    /// The limit in the client's request. The limit in `reading` is higher, to make up for keys that earlier operations of the transaction delete.
+    /// The limit in the client's request. The limit in `reading` is higher, to make up for keys
+    /// that earlier operations of the transaction delete.
     limit: i64,
     /// The response size at which the read stops early, because the transaction will be rejected.
     max_bytes: usize,
-    /// The key visits charged for this read. Each of them also pays for [`VISIT_BYTES`] of the response.
+    /// The key visits charged for this read. Each of them also pays for [`VISIT_BYTES`] of the
+    /// response.
     visits: usize,
     stage: ReadStage,
 }
 
 #[derive(Debug)]
 enum ReadStage {
-    /// Raises the limit by the number of keys that each earlier delete may remove from the range. The field is the index of the next delete.
+    /// Raises the limit by the number of keys that each earlier delete may remove from the range.
+    /// The field is the index of the next delete.
     Widen(usize),
-    /// Counts the keys that the range may have had at a past revision, up to `most`. `next` is the first key not counted yet.
+    /// Counts the keys that the range may have had at a past revision, up to `most`. `next` is the
+    /// first key not counted yet.
     CountPast { next: Bytes, most: usize },
-    /// Reads the range with the raised limit, and charges the transaction for the size of that response.
+    /// Reads the range with the raised limit, and charges the transaction for the size of that
+    /// response.
     Charge,
     /// Measures the size of the response with the client's original limit.
     Measure,
 }
 
 impl TxnPlanner {
-    /// Begins to plan a [validated](crate::store::check_txn) transaction at the store's current revision.
+    /// Begins to plan a [validated](crate::store::check_txn) transaction at the store's current
+    /// revision.
     pub(in crate::store) fn new(request: TxnRequest, responds: bool, store: &Store) -> TxnPlanner {
-        // A transaction of plain reads is not logged and delays no write, so its sorts are not limited.
+        // A transaction of plain reads is not logged and delays no write, so its sorts are not
+        // limited.
         let limits_sorts = store.format >= StoreFormat::METERED_SORTS && !has_only_ranges(&request);
         TxnPlanner {
             revision: store.revision,
             responds,
             omits_reads: false,
             plan: VecDeque::with_capacity(request.success.len() + 2),
-            tasks: SmallVec::from_iter([PlannerTask::Compare { request, next: 0, has_keys: false }]),
-            visits_left: if store.format < StoreFormat::METERED_TXNS { usize::MAX } else { MAX_TXN_VISITS },
+            tasks: SmallVec::from_iter([PlannerTask::Compare {
+                request,
+                next: 0,
+                has_keys: false,
+            }]),
+            visits_left: if store.format < StoreFormat::METERED_TXNS {
+                usize::MAX
+            } else {
+                MAX_TXN_VISITS
+            },
             sort_bytes_left: if limits_sorts { MAX_COMPARED_BYTES } else { usize::MAX },
             first_error: None,
             puts: BTreeMap::new(),
@@ -131,13 +161,23 @@ impl TxnPlanner {
         }
     }
 
-    /// Begins to plan a read-only transaction outside the log. It only chooses the branches and leaves the ranges to the caller, so its charge is not limited.
+    /// Begins to plan a read-only transaction outside the log. It only chooses the branches and
+    /// leaves the ranges to the caller, so its charge is not limited.
     pub(super) fn without_reads(request: TxnRequest, store: &Store) -> TxnPlanner {
-        TxnPlanner { omits_reads: true, visits_left: usize::MAX, ..TxnPlanner::new(request, true, store) }
+        TxnPlanner {
+            omits_reads: true,
+            visits_left: usize::MAX,
+            ..TxnPlanner::new(request, true, store)
+        }
     }
 
-    /// Continues to plan until the work meter reaches `pause_at`. Returns true once the plan is complete.
-    pub(in crate::store) fn advance(&mut self, store: &Store, pause_at: u64) -> Result<bool, StoreError> {
+    /// Continues to plan until the work meter reaches `pause_at`. Returns true once the plan is
+    /// complete.
+    pub(in crate::store) fn advance(
+        &mut self,
+        store: &Store,
+        pause_at: u64,
+    ) -> Result<bool, StoreError> {
         while let Some(task) = self.tasks.pop() {
             match task {
                 PlannerTask::Compare { request, next, has_keys } => {
@@ -162,7 +202,8 @@ impl TxnPlanner {
         self.quota_growth.check(store).map(|()| true)
     }
 
-    /// Charges the transaction for `keys` key visits, and fails if that exceeds its limit. Callers charge a large value as several visits, and nothing for a single small key.
+    /// Charges the transaction for `keys` key visits, and fails if that exceeds its limit. Callers
+    /// charge a large value as several visits, and nothing for a single small key.
     fn charge(&mut self, keys: usize) -> Result<(), StoreError> {
         self.visits_left = self.visits_left.checked_sub(keys).ok_or(StoreError::LargeTxn)?;
         Ok(())
@@ -179,7 +220,8 @@ impl TxnPlanner {
         }
     }
 
-    /// Evaluates the compare at index `next`, and schedules the following task. The branch is chosen after the last compare, or at the first one that fails.
+    /// Evaluates the compare at index `next`, and schedules the following task. The branch is
+    /// chosen after the last compare, or at the first one that fails.
     fn advance_compares(
         &mut self,
         mut request: TxnRequest,
@@ -200,14 +242,17 @@ impl TxnPlanner {
             }
             Some(succeeded) => {
                 self.plan.push_back(TxnStep::Begin { succeeded });
-                PlannerTask::Check(if succeeded { request.success } else { request.failure }.into_iter())
+                PlannerTask::Check(
+                    if succeeded { request.success } else { request.failure }.into_iter(),
+                )
             }
         };
         self.tasks.push(task);
         Ok(())
     }
 
-    /// Returns whether a compare holds for its key, or for every key in its range. Returns `None` if it paused, and then moves the compare's start to the next key.
+    /// Returns whether a compare holds for its key, or for every key in its range. Returns `None`
+    /// if it paused, and then moves the compare's start to the next key.
     fn evaluate(
         &mut self,
         compare: &mut Compare,
@@ -219,11 +264,16 @@ impl TxnPlanner {
         let meter = &store.work;
         if compare.range_end.is_empty() {
             meter.charge(1);
-            return Ok(Some(evaluate_compare(compare, store.get_at(&compare.key, revision), store)));
+            return Ok(Some(evaluate_compare(
+                compare,
+                store.get_at(&compare.key, revision),
+                store,
+            )));
         }
 
         let visits = 1 + expected_value(compare).len() / VISIT_BYTES;
-        let keys = store.sorted_index().range_at(&compare.key, upper_bound(&compare.range_end), revision);
+        let keys =
+            store.sorted_index().range_at(&compare.key, upper_bound(&compare.range_end), revision);
         let mut holds = Ok(true);
         let paused = meter.walk(keys, pause_at, |newest| {
             if let version @ Some(_) = store.version_at(newest, revision) {
@@ -242,7 +292,8 @@ impl TxnPlanner {
         Ok(None)
     }
 
-    /// Checks one operation of the chosen branch, and adds it to the plan or schedules the task that will.
+    /// Checks one operation of the chosen branch, and adds it to the plan or schedules the task
+    /// that will.
     fn check_operation(&mut self, operation: Request, store: &Store) -> Result<(), StoreError> {
         if let Request::RequestDeleteRange(delete) = &operation
             && delete.range_end.is_empty()
@@ -258,7 +309,8 @@ impl TxnPlanner {
             }
             Request::RequestRange(range) => self.begin_read(range, None, store)?,
             Request::RequestPut(put) => self.check_put(put, store)?,
-            // Executing a delete can pause, so the number of deleted keys needs no limit. Only the keys that it returns are charged.
+            // Executing a delete can pause, so the number of deleted keys needs no limit. Only the
+            // keys that it returns are charged.
             Request::RequestDeleteRange(delete) if delete.prev_kv => {
                 self.begin_read(range_of(&delete), Some(delete), store)?;
             }
@@ -270,7 +322,8 @@ impl TxnPlanner {
         Ok(())
     }
 
-    /// Checks that a put can succeed, charges it for the previous value if it reads that, and adds it to the plan.
+    /// Checks that a put can succeed, charges it for the previous value if it reads that, and adds
+    /// it to the plan.
     fn check_put(&mut self, put: PutRequest, store: &Store) -> Result<(), StoreError> {
         let reads_previous = put.prev_kv || put.ignore_value;
         let needs_previous = reads_previous || put.ignore_lease;
@@ -321,7 +374,8 @@ impl TxnPlanner {
 
         match store.read_as_of(range.clone(), self.revision) {
             Ok(mut reading) => {
-                // Without a limit, sorting does not change the response's size. Skip it unless this read's results become the response.
+                // Without a limit, sorting does not change the response's size. Skip it unless this
+                // read's results become the response.
                 reading.results.is_unsorted = limit <= 0 && !self.reuses_results(delete.is_some());
                 let stage = if is_range { ReadStage::Widen(0) } else { ReadStage::Charge };
                 let read = TxnRead { reading, delete, limit, max_bytes, visits: 0, stage };
@@ -335,8 +389,14 @@ impl TxnPlanner {
         }
     }
 
-    /// Runs the current stage of a read. Pushes the read back onto the task stack until all stages are done.
-    fn read(&mut self, mut read: Box<TxnRead>, store: &Store, pause_at: u64) -> Result<(), StoreError> {
+    /// Runs the current stage of a read. Pushes the read back onto the task stack until all stages
+    /// are done.
+    fn read(
+        &mut self,
+        mut read: Box<TxnRead>,
+        store: &Store,
+        pause_at: u64,
+    ) -> Result<(), StoreError> {
         let TxnRead { reading, delete, limit, max_bytes, visits, stage } = &mut *read;
         let reuses_results = self.reuses_results(delete.is_some());
         match stage {
@@ -351,7 +411,8 @@ impl TxnPlanner {
                 *stage = ReadStage::Charge;
             }
             ReadStage::Widen(_) => {
-                // Each later event may have deleted a key of the range, so the past range had at most the current keys plus one per event.
+                // Each later event may have deleted a key of the range, so the past range had at
+                // most the current keys plus one per event.
                 let later = store.events_after(reading.revision()).len();
                 let most = current_visits(reading, store) + later;
                 let most = most.min(self.visits_left.saturating_add(1));
@@ -376,7 +437,9 @@ impl TxnPlanner {
             }
             ReadStage::Charge => {
                 let is_complete = store.visit_range(reading, pause_at, *max_bytes, reuses_results);
-                // The sort charge only grows, so checking it at every pause rejects the same transactions as checking it at the end. Members that pause at different points still agree.
+                // The sort charge only grows, so checking it at every pause rejects the same
+                // transactions as checking it at the end. Members that pause at different points
+                // still agree.
                 let left_bytes = self.sort_bytes_left.checked_sub(reading.results.compared_bytes);
                 let left_bytes = left_bytes.ok_or(StoreError::LargeTxn)?;
                 if !is_complete {
@@ -394,7 +457,9 @@ impl TxnPlanner {
                 reading.restart(*limit);
                 *stage = ReadStage::Measure;
             }
-            ReadStage::Measure if store.visit_range(reading, pause_at, MAX_RESPONSE_BYTES, false) => {
+            ReadStage::Measure
+                if store.visit_range(reading, pause_at, MAX_RESPONSE_BYTES, false) =>
+            {
                 self.plan_read(*read);
                 return Ok(());
             }
@@ -404,7 +469,8 @@ impl TxnPlanner {
         Ok(())
     }
 
-    /// Returns whether the results that a read finds during planning can be used as its response. That is so if a client waits for them and no write of the transaction precedes the read.
+    /// Returns whether the results that a read finds during planning can be used as its response.
+    /// That is so if a client waits for them and no write of the transaction precedes the read.
     fn reuses_results(&self, is_delete: bool) -> bool {
         self.responds && !is_delete && self.puts.is_empty() && self.deletes.is_empty()
     }
@@ -412,12 +478,14 @@ impl TxnPlanner {
     /// Returns the total size of the transaction's earlier puts that fall within `range`.
     fn put_bytes_in(&self, range: &RangeRequest, store: &Store) -> usize {
         let later = self.puts.range::<Bytes, _>((Bound::Included(&range.key), Bound::Unbounded));
-        let in_range = later.take_while(|(key, _)| range_contains(&range.key, &range.range_end, key));
+        let in_range =
+            later.take_while(|(key, _)| range_contains(&range.key, &range.range_end, key));
         store.work.charge(in_range.clone().count() / KEY_TESTS_PER_UNIT);
         in_range.map(|(_, bytes)| bytes).sum()
     }
 
-    /// Adds a fully checked read to the plan. A range is read again during execution unless its results can be reused.
+    /// Adds a fully checked read to the plan. A range is read again during execution unless its
+    /// results can be reused.
     fn plan_read(&mut self, TxnRead { mut reading, delete, .. }: TxnRead) {
         let put_bytes = if delete.is_some() { 0 } else { self.put_bytes };
         self.add_read_bytes(reading.results.encoded_bytes + put_bytes);
@@ -433,26 +501,35 @@ impl TxnPlanner {
     }
 }
 
-/// Returns whether all top-level operations are range reads. A nested transaction never counts, even if it only reads: earlier releases log such a transaction, so its limits are part of the log format.
+/// Returns whether all top-level operations are range reads. A nested transaction never counts,
+/// even if it only reads: earlier releases log such a transaction, so its limits are part of the
+/// log format.
 fn has_only_ranges(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
     operations.all(|operation| matches!(operation.request, Some(Request::RequestRange(_))))
 }
 
-/// Returns the key visits to charge for a range at the current revision. The result must be the same on all members, so it depends neither on the layout of the index nor on versions that are not freed yet.
+/// Returns the key visits to charge for a range at the current revision. The result must be the
+/// same on all members, so it depends neither on the layout of the index nor on versions that are
+/// not freed yet.
 fn current_visits(RangeRead { request, results, .. }: &RangeRead, store: &Store) -> usize {
     let all = store.count_live(&request.key, upper_bound(&request.range_end));
     let ends_early = request.count_only || stops_at_limit(request) && !has_filters(request);
     all / COUNTED_KEYS_PER_VISIT + if ends_early { all.min(results.max_len) } else { all }
 }
 
-/// Returns whether earlier deletes in the transaction can change which keys fall within the limit of `range`. If so, planning must read beyond the limit.
+/// Returns whether earlier deletes in the transaction can change which keys fall within the limit
+/// of `range`. If so, planning must read beyond the limit.
 pub(super) fn can_widen(range: &RangeRequest) -> bool {
     !range.range_end.is_empty() && range.limit > 0 && !range.count_only
 }
 
 /// Returns an upper bound on the number of keys in `range` that a delete removes.
-pub(super) fn max_overlap(range: &RangeRequest, (start, end): &(Bytes, Bytes), store: &Store) -> usize {
+pub(super) fn max_overlap(
+    range: &RangeRequest,
+    (start, end): &(Bytes, Bytes),
+    store: &Store,
+) -> usize {
     if end.is_empty() {
         return 1;
     }

@@ -1,21 +1,26 @@
-//! Runs read-only transactions without going through the log. Each sees a single revision while writes continue.
+//! Runs read-only transactions without going through the log. Each sees a single revision while
+//! writes continue.
 //!
-//! A small transaction runs in one step. For a large one, the store only chooses the branches, and the caller reads their ranges as ordinary range requests. That delays no write, so the limits on logged transactions do not apply.
+//! A small transaction runs in one step. For a large one, the store only chooses the branches, and
+//! the caller reads their ranges as ordinary range requests. That delays no write, so the limits on
+//! logged transactions do not apply.
 
-use super::planner::TxnPlanner;
 use super::RunningTxn;
-use crate::store::{RevisionHold, ReaderKind, Store, StoreError};
+use super::planner::TxnPlanner;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
+use crate::store::{ReaderKind, RevisionHold, Store, StoreError};
 use crate::types::Revision;
 
 /// A large read-only transaction whose compares are being evaluated.
 #[derive(Debug)]
 pub struct ReadOnlyTxn(RunningTxn);
 
-/// The requests passed to these methods must be [validated](crate::store::check_txn) and [read-only](crate::store::is_read_only).
+/// The requests passed to these methods must be [validated](crate::store::check_txn) and
+/// [read-only](crate::store::is_read_only).
 impl Store {
-    /// Runs a read-only transaction within `max_work`, and returns its response. Returns `None` if it is too large, and must run incrementally as a [`ReadOnlyTxn`].
+    /// Runs a read-only transaction within `max_work`, and returns its response. Returns `None` if
+    /// it is too large, and must run incrementally as a [`ReadOnlyTxn`].
     ///
     /// # Errors
     /// When the transaction reads a compacted or a future revision.
@@ -30,13 +35,16 @@ impl Store {
         }
     }
 
-    /// Begins a large read-only transaction at the current revision. The returned hold keeps all versions that it may read from being freed.
+    /// Begins a large read-only transaction at the current revision. The returned hold keeps all
+    /// versions that it may read from being freed.
     pub fn begin_query(&mut self, request: TxnRequest) -> (ReadOnlyTxn, RevisionHold) {
         let hold = self.hold(self.oldest_read_revision(&request), ReaderKind::Client);
         (ReadOnlyTxn(RunningTxn::Planning(TxnPlanner::without_reads(request, self))), hold)
     }
 
-    /// Continues a read-only transaction for about `max_work`. Its versions must still be [held](Store::is_held). Once the branches are chosen, returns the response with empty ranges, and the revision at which the caller must read those ranges.
+    /// Continues a read-only transaction for about `max_work`. Its versions must still be
+    /// [held](Store::is_held). Once the branches are chosen, returns the response with empty
+    /// ranges, and the revision at which the caller must read those ranges.
     ///
     /// # Errors
     /// When the transaction reads a compacted or a future revision.

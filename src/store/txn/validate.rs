@@ -1,25 +1,28 @@
 //! Validates range and transaction requests before they are proposed.
 //!
-//! These checks do not depend on the stored data. A request that passes them has a defined outcome on any state of the store.
+//! These checks do not depend on the stored data. A request that passes them has a defined outcome
+//! on any state of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::store::StoreError;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::types::{StoreFormat, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
+use crate::store::StoreError;
+use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, StoreFormat};
 
 /// An exclusive range end that sorts after every valid key.
 static AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES + 1] = [u8::MAX; MAX_KEY_BYTES + 1];
 
 /// The size limits of a transaction.
 ///
-/// A member checks its configured limits before it proposes a transaction. Apply checks only the fixed limits [of the log format](TxnLimits::for_format), so that members with different settings do not diverge.
+/// A member checks its configured limits before it proposes a transaction. Apply checks only the
+/// fixed limits [of the log format](TxnLimits::for_format), so that members with different settings
+/// do not diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxnLimits {
     /// The maximum encoded size.
@@ -40,13 +43,15 @@ impl TxnLimits {
         if format < StoreFormat::LARGE_TXNS { TxnLimits::DEFAULT } else { TxnLimits::CEILING }
     }
 
-    /// Returns the limit on the total number of operations and compares, including those of nested transactions.
+    /// Returns the limit on the total number of operations and compares, including those of nested
+    /// transactions.
     #[must_use]
     pub fn max_total_operations(self) -> usize {
         (8 * self.operations).clamp(1024, TxnLimits::CEILING.operations)
     }
 
-    /// Returns the maximum size of a request message of any RPC, compressed or not. It leaves space for fields that later versions may add.
+    /// Returns the maximum size of a request message of any RPC, compressed or not. It leaves space
+    /// for fields that later versions may add.
     #[must_use]
     pub const fn message_bytes(self) -> usize {
         let min_bytes = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
@@ -55,7 +60,8 @@ impl TxnLimits {
     }
 }
 
-/// Validates a transaction, including nested ones. Returns the [work](crate::store::Store::work) that the validation took, for the caller to charge.
+/// Validates a transaction, including nested ones. Returns the [work](crate::store::Store::work)
+/// that the validation took, for the caller to charge.
 ///
 /// # Errors
 /// When a key or an option is invalid, or the transaction writes a key twice.
@@ -63,7 +69,8 @@ pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, Store
     let mut remaining = limits.max_total_operations();
     check_operations(request, limits.operations, &mut remaining)?;
 
-    // A single write cannot conflict with another, so most transactions skip building the write set.
+    // A single write cannot conflict with another, so most transactions skip building the write
+    // set.
     let writes = count_writes(request);
     if writes > 1 {
         WriteSet::of_txn(request, StoreFormat::LATEST)?;
@@ -71,7 +78,8 @@ pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, Store
     Ok((limits.max_total_operations() - remaining + writes) / 4)
 }
 
-/// Returns whether a [validated](check_txn) transaction may delete a key that it has put earlier. That is allowed only from [`StoreFormat::PUT_THEN_DELETE`] on.
+/// Returns whether a [validated](check_txn) transaction may delete a key that it has put earlier.
+/// That is allowed only from [`StoreFormat::PUT_THEN_DELETE`] on.
 #[must_use]
 pub fn deletes_own_put(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
@@ -101,7 +109,8 @@ pub fn check_range(request: &RangeRequest) -> Result<(), StoreError> {
     if is_known { Ok(()) } else { Err(StoreError::InvalidSort) }
 }
 
-/// Returns the length of the longest start key among the compares, ranges and deletes of a transaction.
+/// Returns the length of the longest start key among the compares, ranges and deletes of a
+/// transaction.
 pub(in crate::store) fn longest_start_key(request: &TxnRequest) -> usize {
     let operations = request.success.iter().chain(&request.failure);
     let starts = operations.map(|operation| match &operation.request {
@@ -113,7 +122,8 @@ pub(in crate::store) fn longest_start_key(request: &TxnRequest) -> usize {
     starts.chain(request.compare.iter().map(|compare| compare.key.len())).max().unwrap_or(0)
 }
 
-/// Validates the start key of a range. Its length is not limited: clients request the next page of a list from the last key plus a zero byte, which may exceed the maximum key length.
+/// Validates the start key of a range. Its length is not limited: clients request the next page of
+/// a list from the last key plus a zero byte, which may exceed the maximum key length.
 fn check_start(key: &[u8]) -> Result<(), StoreError> {
     if key.is_empty() { Err(StoreError::EmptyKey) } else { Ok(()) }
 }
@@ -137,8 +147,13 @@ fn check_put(request: &PutRequest) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Validates each operation, and the length of each list against `max_per_list`. `remaining` is the number of operations and compares that the whole transaction may still have.
-fn check_operations(request: &TxnRequest, max_per_list: usize, remaining: &mut usize) -> Result<(), StoreError> {
+/// Validates each operation, and the length of each list against `max_per_list`. `remaining` is the
+/// number of operations and compares that the whole transaction may still have.
+fn check_operations(
+    request: &TxnRequest,
+    max_per_list: usize,
+    remaining: &mut usize,
+) -> Result<(), StoreError> {
     let TxnRequest { compare, success, failure } = request;
     for count in [compare.len(), success.len(), failure.len()] {
         *remaining = remaining.checked_sub(count).ok_or(StoreError::TooManyOperations)?;
@@ -168,19 +183,22 @@ fn exclusive_end(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest)
     }
 }
 
-/// The key ranges that a transaction has deleted so far. The transaction must not put any key in them.
+/// The key ranges that a transaction has deleted so far. The transaction must not put any key in
+/// them.
 #[derive(Default)]
 pub struct TxnDeletes(WriteSet);
 
 impl TxnDeletes {
-    /// Records the next delete. Returns the parts of its range that no earlier delete covers, in ascending order.
+    /// Records the next delete. Returns the parts of its range that no earlier delete covers, in
+    /// ascending order.
     pub fn add(&mut self, delete: &DeleteRangeRequest) -> Vec<RangeRequest> {
         let mut next = &delete.key;
         let end = exclusive_end(delete);
         let mut gaps = Vec::new();
 
         let before = self.0.deletes.range::<Bytes, _>(..next).next_back();
-        let within = self.0.deletes.range::<Bytes, _>(next..).take_while(|(start, _)| **start < end);
+        let within =
+            self.0.deletes.range::<Bytes, _>(next..).take_while(|(start, _)| **start < end);
         // The empty range at `end` is a sentinel that yields the last gap.
         for (start, after) in before.into_iter().chain(within).chain([(&end, &end)]) {
             if next < start {
@@ -200,25 +218,30 @@ impl TxnDeletes {
 #[derive(Default)]
 struct WriteSet {
     puts: BTreeSet<Bytes>,
-    /// Maps the start of each deleted range to its exclusive end. Overlapping and adjacent ranges are merged.
+    /// Maps the start of each deleted range to its exclusive end. Overlapping and adjacent ranges
+    /// are merged.
     deletes: BTreeMap<Bytes, Bytes>,
 }
 
 impl WriteSet {
-    /// Returns everything that a transaction may write. Only one branch is executed, so the two branches may write the same key.
+    /// Returns everything that a transaction may write. Only one branch is executed, so the two
+    /// branches may write the same key.
     fn of_txn(request: &TxnRequest, format: StoreFormat) -> Result<WriteSet, StoreError> {
         let mut written = WriteSet::of_branch(&request.success, format)?;
         written.extend(WriteSet::of_branch(&request.failure, format)?);
         Ok(written)
     }
 
-    /// Returns everything that one branch may write, or an error if it writes a key twice. As in etcd, there is one exception: a nested transaction may delete a key that an earlier nested transaction has put.
+    /// Returns everything that one branch may write, or an error if it writes a key twice. As in
+    /// etcd, there is one exception: a nested transaction may delete a key that an earlier nested
+    /// transaction has put.
     fn of_branch(operations: &[RequestOp], format: StoreFormat) -> Result<WriteSet, StoreError> {
         let mut all = WriteSet::default();
         // The puts of this branch itself, without those of nested transactions.
         let mut direct = WriteSet::default();
-        let has_nested =
-            operations.iter().any(|operation| matches!(operation.request, Some(Request::RequestTxn(_))));
+        let has_nested = operations
+            .iter()
+            .any(|operation| matches!(operation.request, Some(Request::RequestTxn(_))));
 
         for RequestOp { request } in operations {
             let is_valid = match request {
@@ -234,12 +257,16 @@ impl WriteSet {
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let nested = WriteSet::of_txn(txn, format)?;
-                    let protected = if format < StoreFormat::PUT_THEN_DELETE { &all } else { &direct };
+                    let protected =
+                        if format < StoreFormat::PUT_THEN_DELETE { &all } else { &direct };
                     let is_valid = !nested
                         .puts
                         .iter()
                         .any(|key| all.puts.contains(key) || all.is_deleted(key))
-                        && !nested.deletes.iter().any(|(start, end)| protected.has_put_in(start, end));
+                        && !nested
+                            .deletes
+                            .iter()
+                            .any(|(start, end)| protected.has_put_in(start, end));
                     all.extend(nested);
                     is_valid
                 }

@@ -1,10 +1,13 @@
-//! Detects writes that add data, so that a store above `quota-bytes` can reject them and still accept all other writes.
+//! Detects writes that add data, so that a store above `quota-bytes` can reject them and still
+//! accept all other writes.
 //!
-//! Writes ahead of a transaction in the log may change the result of its compares, so both branches are checked. Its deletes and shrinking puts do not offset its growth, because many transactions in flight could all count on freeing the same bytes.
+//! Writes ahead of a transaction in the log may change the result of its compares, so both branches
+//! are checked. Its deletes and shrinking puts do not offset its growth, because many transactions
+//! in flight could all count on freeing the same bytes.
 
-use crate::store::{Store, Version};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
+use crate::store::{Store, Version};
 
 impl Store {
     /// Returns whether a put would create `key`, or make its value larger.
@@ -13,7 +16,8 @@ impl Store {
         key.len() + value_bytes > self.get(key).map_or(0, Version::payload_bytes)
     }
 
-    /// Returns whether any put in any branch of a transaction would create a key or make its value larger.
+    /// Returns whether any put in any branch of a transaction would create a key or make its value
+    /// larger.
     #[must_use]
     pub fn txn_grows(&self, txn: &TxnRequest) -> bool {
         txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {

@@ -24,7 +24,9 @@
 //!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
 //!
-//! A leader logs kinds 3 and above only once all members support them. An upgrade is always the first command of its entry, and its encoding is the same in all formats, so that an older server can detect that it cannot apply the rest of the log.
+//! A leader logs kinds 3 and above only once all members support them. An upgrade is always the
+//! first command of its entry, and its encoding is the same in all formats, so that an older server
+//! can detect that it cannot apply the rest of the log.
 
 mod reader;
 
@@ -33,13 +35,14 @@ use prost::Message;
 use thiserror::Error;
 
 use super::{
-    AuthChange, LockClaim, Entry, EntryBuilder, EntryKind, StoreFormat, HEADER_BYTES, MAX_AUTH_CHANGE_BYTES,
-    PrefixQuota, Revision, UserId, ClaimWithdrawal,
+    AuthChange, ClaimWithdrawal, Entry, EntryBuilder, EntryKind, HEADER_BYTES, LockClaim,
+    MAX_AUTH_CHANGE_BYTES, PrefixQuota, Revision, StoreFormat, UserId,
 };
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 pub use reader::{CommandIter, RawCommand, RawCommandIter, check_commands, inspect_commands};
 
-/// The last format for which an upgrade is encoded as `UPGRADE`. Upgrades to later formats use `FINALIZE`.
+/// The last format for which an upgrade is encoded as `UPGRADE`. Upgrades to later formats use
+/// `FINALIZE`.
 const LAST_UPGRADE_FORMAT: StoreFormat = StoreFormat(3);
 
 /// The maximum length of a key, in bytes. The minimum is one byte.
@@ -48,7 +51,8 @@ pub const MAX_KEY_BYTES: usize = 4 << 10;
 /// The maximum length of a value, in bytes. A value may be empty.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The maximum size of an encoded transaction, whatever the settings. No command has a larger value field.
+/// The maximum size of an encoded transaction, whatever the settings. No command has a larger value
+/// field.
 pub const MAX_TXN_BYTES: usize = super::MAX_ENTRY_BYTES - (64 << 10);
 /// The maximum number of leases that one command renews.
 pub const MAX_RENEWALS: usize = 1 << 10;
@@ -102,11 +106,14 @@ pub enum Command {
     Withdraw(Box<ClaimWithdrawal>),
     /// Sets or deletes the quota of a prefix.
     Quota(PrefixQuota),
-    /// Marks the start of a batch that a follower has forwarded to the leader. It does not change the store.
+    /// Marks the start of a batch that a follower has forwarded to the leader. It does not change
+    /// the store.
     Batch(BatchId),
-    /// Applies the inner command if the user has permission for it. Created by [`Command::with_user`].
+    /// Applies the inner command if the user has permission for it. Created by
+    /// [`Command::with_user`].
     AsUser(UserId, Box<Command>),
-    /// Applies a [`Command::Set`] if the user has permission for it. Unlike [`Command::AsUser`], it needs no allocation.
+    /// Applies a [`Command::Set`] if the user has permission for it. Unlike [`Command::AsUser`], it
+    /// needs no allocation.
     SetAsUser {
         /// The user who sent the request.
         user: UserId,
@@ -117,7 +124,8 @@ pub enum Command {
     },
 }
 
-/// A validated transaction together with its encoding, so that adding it to a batch only copies bytes.
+/// A validated transaction together with its encoding, so that adding it to a batch only copies
+/// bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct EncodedTxn<'a> {
     /// The user who sent the transaction, or `None` if access control is off.
@@ -232,7 +240,8 @@ pub enum CommandError {
 }
 
 impl Command {
-    /// Attaches `user` to the command, so that permissions are checked when it is applied. Replaces any earlier user.
+    /// Attaches `user` to the command, so that permissions are checked when it is applied. Replaces
+    /// any earlier user.
     #[must_use]
     pub fn with_user(self, user: UserId) -> Command {
         match self {
@@ -315,10 +324,14 @@ impl EntryBuilder {
             Command::Delete { key } => (DELETE, &key[..], &[][..]),
             Command::Txn(request) => return self.push_message(TXN, user, &**request),
             Command::Claim(claim) => return self.push_message(CLAIM, user, &**claim),
-            Command::Withdraw(withdrawal) => return self.push_message(WITHDRAW, user, &**withdrawal),
+            Command::Withdraw(withdrawal) => {
+                return self.push_message(WITHDRAW, user, &**withdrawal);
+            }
             Command::Batch(BatchId { origin, number }) => {
                 self.begin_command(BATCH, user, 0, size_of::<[u64; 2]>());
-                return [origin, number].into_iter().for_each(|field| self.body_mut().put_u64_le(*field));
+                return [origin, number]
+                    .into_iter()
+                    .for_each(|field| self.body_mut().put_u64_le(*field));
             }
             Command::Compact(revision) => {
                 number = revision.0.to_le_bytes();
@@ -380,7 +393,8 @@ impl EntryBuilder {
         self.count_commands(count);
     }
 
-    /// Appends encoded commands, and attaches `user` to each. Panics on malformed input, so the commands must have been encoded by this server.
+    /// Appends encoded commands, and attaches `user` to each. Panics on malformed input, so the
+    /// commands must have been encoded by this server.
     pub fn push_encoded_with_user(&mut self, user: UserId, mut commands: &[u8]) {
         while !commands.is_empty() {
             let header = CommandHeader::read(commands).expect("the command is valid");
@@ -492,7 +506,8 @@ impl CommandHeader {
 }
 
 impl Entry {
-    /// Returns the commands of the body, in order. The iterator is empty for no-op and configuration entries.
+    /// Returns the commands of the body, in order. The iterator is empty for no-op and
+    /// configuration entries.
     #[must_use]
     pub fn commands(&self) -> CommandIter {
         match self.kind() {
@@ -504,7 +519,8 @@ impl Entry {
     /// Returns the format to which the entry upgrades the store, if it does.
     #[must_use]
     pub fn upgrade(&self) -> Option<StoreFormat> {
-        // An upgrade is always the first command: its kind, key length 0 (u16), value length 1 (u32), and the format.
+        // An upgrade is always the first command: its kind, key length 0 (u16), value length 1
+        // (u32), and the format.
         match self.record()[HEADER_BYTES..] {
             [UPGRADE | FINALIZE, 0, 0, 1, 0, 0, 0, format, ..] => {
                 (self.kind() == EntryKind::Commands).then_some(StoreFormat(format))
@@ -567,8 +583,9 @@ mod tests {
                 Command::Withdraw(Box::new(ClaimWithdrawal { key, id, min_epoch }))
             }),
         ];
-        (command, any::<Option<u64>>())
-            .prop_map(|(command, user)| user.map(UserId).into_iter().fold(command, Command::with_user))
+        (command, any::<Option<u64>>()).prop_map(|(command, user)| {
+            user.map(UserId).into_iter().fold(command, Command::with_user)
+        })
     }
 
     #[test]

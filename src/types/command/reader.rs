@@ -1,15 +1,16 @@
-//! Iterates over the commands in an encoded batch, either decoding them fully or reading only their headers.
+//! Iterates over the commands in an encoded batch, either decoding them fully or reading only their
+//! headers.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::{
-    AUTH, BATCH, BatchId, CLAIM, COMPACT, Command, CommandError, DELETE, FINALIZE, CommandHeader,
+    AUTH, BATCH, BatchId, CLAIM, COMPACT, Command, CommandError, CommandHeader, DELETE, FINALIZE,
     LeaseCommand, QUOTA, SET, TXN, UPGRADE, WITHDRAW,
 };
 use crate::proto::etcdserverpb::TxnRequest;
-use crate::types::{AuthChange, StoreFormat, PrefixQuota, Revision, UserId};
+use crate::types::{AuthChange, PrefixQuota, Revision, StoreFormat, UserId};
 
 /// Validates `body` as a batch of commands, and returns the number of commands.
 ///
@@ -29,7 +30,8 @@ pub fn inspect_commands(
 ) -> Result<u32, CommandError> {
     let mut count = 0;
     for command in (RawCommandIter { body, consumed_bytes: 0 }) {
-        // Only protobuf values need decoding. For all other kinds, a valid header implies a valid command.
+        // Only protobuf values need decoding. For all other kinds, a valid header implies a valid
+        // command.
         let command = command?;
         if matches!(command.header.kind, TXN | AUTH | CLAIM | WITHDRAW) {
             command.decode()?.txn().into_iter().for_each(&mut inspect);
@@ -58,7 +60,8 @@ impl CommandIter {
         RawCommandIter { body: &self.rest, consumed_bytes: 0 }
     }
 
-    /// Skips the commands that an iterator from [`CommandIter::raw`] has [consumed](RawCommandIter::consumed_bytes).
+    /// Skips the commands that an iterator from [`CommandIter::raw`] has
+    /// [consumed](RawCommandIter::consumed_bytes).
     pub fn advance(&mut self, consumed_bytes: usize) {
         self.rest.advance(consumed_bytes);
     }
@@ -74,7 +77,8 @@ impl CommandIter {
     }
 }
 
-/// Iterates over the commands of a body, and reads only their headers. It ends after the first error.
+/// Iterates over the commands of a body, and reads only their headers. It ends after the first
+/// error.
 #[derive(Clone, Debug)]
 pub struct RawCommandIter<'a> {
     body: &'a Bytes,
@@ -120,7 +124,9 @@ pub struct RawCommand<'a> {
 }
 
 impl<'a> RawCommand<'a> {
-    /// Returns the key that the command sets or deletes. For a transaction, returns the key of its first compare, which is usually also the key that it writes. For a quota, returns the prefix. For any other command, the key is empty.
+    /// Returns the key that the command sets or deletes. For a transaction, returns the key of its
+    /// first compare, which is usually also the key that it writes. For a quota, returns the
+    /// prefix. For any other command, the key is empty.
     #[must_use]
     #[inline]
     pub fn key(&self) -> &'a [u8] {
@@ -176,7 +182,8 @@ pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
     first_length_delimited_field(first_length_delimited_field(txn, COMPARE)?, KEY)
 }
 
-/// Skips the leading varint fields of a protobuf message. Returns the content of the next field if it is length-delimited and has this tag.
+/// Skips the leading varint fields of a protobuf message. Returns the content of the next field if
+/// it is length-delimited and has this tag.
 fn first_length_delimited_field(mut message: &[u8], tag: u32) -> Option<&[u8]> {
     loop {
         let field = decode_key(&mut message).ok()?;

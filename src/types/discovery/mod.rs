@@ -1,6 +1,8 @@
 //! Defines the messages with which servers find each other's clusters, and bootstrap new ones.
 //!
-//! A server sends a [`DiscoveryRequest`] with its own state, and gets a [`DiscoveryReply`] with the state of the receiver. Both travel over gossip's push-pull connections, which work even between servers that share no cluster. `discovery/wire.rs` has their encoding.
+//! A server sends a [`DiscoveryRequest`] with its own state, and gets a [`DiscoveryReply`] with the
+//! state of the receiver. Both travel over gossip's push-pull connections, which work even between
+//! servers that share no cluster. `discovery/wire.rs` has their encoding.
 
 mod wire;
 
@@ -9,7 +11,8 @@ use std::collections::BTreeSet;
 use prost::Message;
 
 use super::{
-    AcceptorState, ClusterId, Configuration, RestoredState, ClusterProposal, ClusterMember, NodeId, PredecessorLog, MemberEntry,
+    AcceptorState, ClusterId, ClusterMember, ClusterProposal, Configuration, MemberEntry, NodeId,
+    PredecessorLog, RestoredState,
 };
 pub use wire::PushPullRequest;
 
@@ -20,7 +23,8 @@ pub struct DiscoveryRequest {
     pub from: ServerDescription,
     /// The sender has no cluster, and the receiver is one of its seeds.
     pub is_to_seed: bool,
-    /// The sender's address according to its own log, if it now runs at a different, unconfirmed address.
+    /// The sender's address according to its own log, if it now runs at a different, unconfirmed
+    /// address.
     pub former_addr: Option<String>,
 }
 
@@ -33,9 +37,11 @@ pub struct DiscoveryReply {
     pub joins_ballots: bool,
     /// The sender's cluster has another server with the name of the requester.
     pub has_duplicate_name: bool,
-    /// If the sender's cluster replaced the requester's by a forced recovery: the log that the recovery started from.
+    /// If the sender's cluster replaced the requester's by a forced recovery: the log that the
+    /// recovery started from.
     pub forced_from: Option<PredecessorLog>,
-    /// The requester's etcd member id, if the sender's cluster has a leader and has reserved a member entry with that id.
+    /// The requester's etcd member id, if the sender's cluster has a leader and has reserved a
+    /// member entry with that id.
     pub reserved_id: Option<u64>,
     /// The requester runs at an unconfirmed address, and the sender's cluster has removed it.
     pub has_removed_requester: bool,
@@ -63,7 +69,8 @@ pub struct ServerDescription {
 pub enum LifecycleState {
     /// The server is empty or was restored from a backup, and has no cluster yet.
     Searching(SearchingState),
-    /// During a migration from etcd, the server replaces the etcd member with this id. That member missed the write freeze, so its data is not the frozen state that the others migrate.
+    /// During a migration from etcd, the server replaces the etcd member with this id. That member
+    /// missed the write freeze, so its data is not the frozen state that the others migrate.
     MissedFreeze(u64),
     /// The server belongs to a cluster.
     Member(JoinedState),
@@ -86,7 +93,8 @@ pub struct SearchingState {
     pub seeds: Vec<String>,
     /// The server has the setting `non-voter`, so it does not count towards the quorum of a ballot.
     pub is_non_voter: bool,
-    /// The server has the setting `bootstrap`, and nothing bars it from creating a cluster without a ballot.
+    /// The server has the setting `bootstrap`, and nothing bars it from creating a cluster without
+    /// a ballot.
     pub bootstraps_alone: bool,
 }
 
@@ -95,13 +103,15 @@ pub struct SearchingState {
 pub struct RestoredCopy {
     /// The hash of the backup, never 0.
     pub origin: u64,
-    /// The hash, compacted revision and format of the restored store. `None` until the hash has been computed.
+    /// The hash, compacted revision and format of the restored store. `None` until the hash has
+    /// been computed.
     pub state: Option<RestoredState>,
     /// The names of the initial members that were specified for the restore. Empty if none were.
     pub member_names: Vec<String>,
     /// In a migration from etcd, the id of the frozen etcd member that the data comes from.
     pub etcd_id: Option<u64>,
-    /// The server's entry for the member list, if its peer URLs in that list differ from those in its settings.
+    /// The server's entry for the member list, if its peer URLs in that list differ from those in
+    /// its settings.
     pub member_entry: Option<Box<MemberEntry>>,
 }
 
@@ -118,7 +128,8 @@ pub struct JoinedState {
     pub is_blank: bool,
     /// All of the server's seeds respond, and none of them has data of this cluster.
     pub seeds_lack_data: bool,
-    /// The clusters that this cluster has replaced by forced recoveries. Once the server has decided to force a new cluster, its current cluster is listed too.
+    /// The clusters that this cluster has replaced by forced recoveries. Once the server has
+    /// decided to force a new cluster, its current cluster is listed too.
     pub replaces: Vec<ClusterId>,
     /// The server's own log, if the server is about to force a new cluster from it.
     pub forcing: Option<PredecessorLog>,
@@ -128,7 +139,8 @@ pub struct JoinedState {
     pub log_end: Option<LogEnd>,
 }
 
-/// The term and index of a log's last entry. The greater value belongs to the more up-to-date log (Raft §5.4.1).
+/// The term and index of a log's last entry. The greater value belongs to the more up-to-date log
+/// (Raft §5.4.1).
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message, serde::Deserialize, serde::Serialize,
 )]
@@ -141,7 +153,8 @@ pub struct LogEnd {
     pub index: u64,
 }
 
-/// A member of a cluster, or an entry reserved for a future member, as reported to servers outside that cluster.
+/// A member of a cluster, or an entry reserved for a future member, as reported to servers outside
+/// that cluster.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DiscoveredMember {
     /// The member's name. It may be empty for a reserved entry.
@@ -180,7 +193,10 @@ impl From<ServerDescription> for DiscoveryReply {
 impl ServerDescription {
     /// Describes an empty server that takes no part in bootstrap ballots.
     #[must_use]
-    pub fn new(id: NodeId, ClusterMember { name, peer_addr, rpc_addr }: ClusterMember) -> ServerDescription {
+    pub fn new(
+        id: NodeId,
+        ClusterMember { name, peer_addr, rpc_addr }: ClusterMember,
+    ) -> ServerDescription {
         let state = LifecycleState::Searching(SearchingState::default());
         ServerDescription { id, name, peer_addr, rpc_addr, cluster_name: String::new(), state }
     }
@@ -195,7 +211,11 @@ impl ServerDescription {
     #[must_use]
     pub fn to_member(&self) -> ClusterMember {
         let ServerDescription { name, peer_addr, rpc_addr, .. } = self;
-        ClusterMember { name: name.clone(), peer_addr: peer_addr.clone(), rpc_addr: rpc_addr.clone() }
+        ClusterMember {
+            name: name.clone(),
+            peer_addr: peer_addr.clone(),
+            rpc_addr: rpc_addr.clone(),
+        }
     }
 
     /// Returns the state of a server that has a cluster.
@@ -212,7 +232,8 @@ impl ServerDescription {
         Some(search)
     }
 
-    /// Returns whether this server may share a cluster with a server whose setting `cluster-name` has the given value. An empty name matches any other.
+    /// Returns whether this server may share a cluster with a server whose setting `cluster-name`
+    /// has the given value. An empty name matches any other.
     #[must_use]
     pub fn matches_cluster_name(&self, cluster_name: &str) -> bool {
         self.cluster_name.is_empty() || cluster_name.is_empty() || self.cluster_name == cluster_name
@@ -248,7 +269,8 @@ impl ServerDescription {
         self.as_searching()?.copy.as_ref()
     }
 
-    /// Returns the hash, compacted revision and format of the server's restored data, once the hash has been computed.
+    /// Returns the hash, compacted revision and format of the server's restored data, once the hash
+    /// has been computed.
     #[must_use]
     pub fn copy_state(&self) -> Option<RestoredState> {
         self.copy()?.state
@@ -284,13 +306,16 @@ impl ServerDescription {
         self.as_searching()?.acceptor.as_ref()
     }
 
-    /// Returns the proposal for the cluster's first log entry that the server has most recently accepted in a bootstrap ballot.
+    /// Returns the proposal for the cluster's first log entry that the server has most recently
+    /// accepted in a bootstrap ballot.
     #[must_use]
     pub fn accepted_entry(&self) -> Option<&ClusterProposal> {
         self.acceptor()?.entry.as_ref()
     }
 
-    /// Returns whether the server has data of `cluster`, or is about to get some because it has a leader or has accepted the cluster's first entry. Storing only the cluster's id does not count.
+    /// Returns whether the server has data of `cluster`, or is about to get some because it has a
+    /// leader or has accepted the cluster's first entry. Storing only the cluster's id does not
+    /// count.
     #[must_use]
     pub fn has_data_of(&self, cluster: ClusterId) -> bool {
         self.cluster_of_data() == Some(cluster)
@@ -326,12 +351,20 @@ impl JoinedState {
 }
 
 impl DiscoveredMember {
-    /// Lists the members of a configuration, followed by the entries that are reserved for future members.
-    fn all(Configuration { members, voters, member_list, .. }: &Configuration) -> Vec<DiscoveredMember> {
+    /// Lists the members of a configuration, followed by the entries that are reserved for future
+    /// members.
+    fn all(
+        Configuration { members, voters, member_list, .. }: &Configuration,
+    ) -> Vec<DiscoveredMember> {
         let describe = |name: &String, addr: Option<&String>, entry: Option<&MemberEntry>| {
-            let addrs =
-                BTreeSet::from_iter(entry.into_iter().flat_map(MemberEntry::addrs).chain(addr.cloned()));
-            DiscoveredMember { name: name.clone(), addrs: Vec::from_iter(addrs), ..Default::default() }
+            let addrs = BTreeSet::from_iter(
+                entry.into_iter().flat_map(MemberEntry::addrs).chain(addr.cloned()),
+            );
+            DiscoveredMember {
+                name: name.clone(),
+                addrs: Vec::from_iter(addrs),
+                ..Default::default()
+            }
         };
 
         let members = members.iter().map(|(id, member)| DiscoveredMember {

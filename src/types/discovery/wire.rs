@@ -1,14 +1,17 @@
-//! Encodes the discovery requests and replies of `discovery/mod.rs`, and distinguishes them from other messages on gossip's push-pull connections.
+//! Encodes the discovery requests and replies of `discovery/mod.rs`, and distinguishes them from
+//! other messages on gossip's push-pull connections.
 //!
-//! For compatibility with released servers, one flat protobuf message serves for requests and replies in every state. A nonzero `cluster` means that the sender is a member. A nonzero `origin` without a cluster means that the sender has restored a backup.
+//! For compatibility with released servers, one flat protobuf message serves for requests and
+//! replies in every state. A nonzero `cluster` means that the sender is a member. A nonzero
+//! `origin` without a cluster means that the sender has restored a backup.
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::types::{
-    AcceptorState, ClusterId, RestoredState, HealRequest, DiscoveredMember, LogEnd, JoinedState, NodeId,
-    PredecessorLog, RestoredCopy, SearchingState, MemberEntry, ServerDescription, LifecycleState, DiscoveryReply,
-    DiscoveryRequest,
+    AcceptorState, ClusterId, DiscoveredMember, DiscoveryReply, DiscoveryRequest, HealRequest,
+    JoinedState, LifecycleState, LogEnd, MemberEntry, NodeId, PredecessorLog, RestoredCopy,
+    RestoredState, SearchingState, ServerDescription,
 };
 
 /// The prefix that distinguishes discovery messages from gossip messages on the same connections.
@@ -19,7 +22,8 @@ const MAX_LABEL_BYTES: usize = 255;
 /// The kinds of request that can arrive on a gossip push-pull connection.
 #[derive(Debug)]
 pub enum PushPullRequest<'a> {
-    /// The full gossip state of a peer. Unrecognized bytes also end up here, and gossip rejects them.
+    /// The full gossip state of a peer. Unrecognized bytes also end up here, and gossip rejects
+    /// them.
     Gossip(&'a [u8]),
     /// A request for the receiver's state.
     State(Box<DiscoveryRequest>),
@@ -27,7 +31,8 @@ pub enum PushPullRequest<'a> {
     Heal(HealRequest),
 }
 
-/// The protobuf encoding of both discovery requests and replies. Tags 4, 8, 9, 11, 22, 23 and 25 are reserved.
+/// The protobuf encoding of both discovery requests and replies. Tags 4, 8, 9, 11, 22, 23 and 25
+/// are reserved.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct DiscoveryWireMessage {
     #[prost(fixed64, tag = "1")]
@@ -42,7 +47,8 @@ struct DiscoveryWireMessage {
     cluster: u64,
     #[prost(bool, tag = "7")]
     has_leader: bool,
-    /// `reaches_all_seeds` if the sender is searching for a cluster, and `seeds_lack_data` if it is a member.
+    /// `reaches_all_seeds` if the sender is searching for a cluster, and `seeds_lack_data` if it is
+    /// a member.
     #[prost(bool, tag = "10")]
     all_seeds_confirmed: bool,
     #[prost(string, tag = "12")]
@@ -83,7 +89,8 @@ struct DiscoveryWireMessage {
     seeds: Vec<String>,
     #[prost(bool, tag = "33")]
     is_non_voter: bool,
-    // Do not reuse tag 34: older releases send it, and this release still responds to their requests.
+    // Do not reuse tag 34: older releases send it, and this release still responds to their
+    // requests.
     #[prost(fixed64, repeated, tag = "35")]
     seed_clusters: Vec<u64>,
     #[prost(message, optional, tag = "36")]
@@ -107,7 +114,8 @@ impl PushPullRequest<'_> {
 }
 
 impl DiscoveryRequest {
-    /// Returns whether the body of a push-pull is a discovery message. Unlike gossip, these may be exchanged between different clusters.
+    /// Returns whether the body of a push-pull is a discovery message. Unlike gossip, these may be
+    /// exchanged between different clusters.
     #[must_use]
     pub fn is_encoded_in(bytes: &[u8]) -> bool {
         bytes.starts_with(PREFIX)
@@ -117,7 +125,8 @@ impl DiscoveryRequest {
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         let DiscoveryRequest { from, is_to_seed, former_addr } = self;
-        DiscoveryWireMessage { is_to_seed, former_addr, ..DiscoveryWireMessage::from_sender(from) }.to_bytes()
+        DiscoveryWireMessage { is_to_seed, former_addr, ..DiscoveryWireMessage::from_sender(from) }
+            .to_bytes()
     }
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.
@@ -156,7 +165,9 @@ impl DiscoveryReply {
         Some(DiscoveryReply {
             joins_ballots: wire.joins_ballots,
             has_duplicate_name: wire.has_duplicate_name,
-            // The wire field has two uses. A log of another cluster is the reply's `forced_from`. A log of the sender's own cluster stays in the message, and becomes the sender's `forcing`.
+            // The wire field has two uses. A log of another cluster is the reply's `forced_from`. A
+            // log of the sender's own cluster stays in the message, and becomes the sender's
+            // `forcing`.
             forced_from: wire.forced_log.take_if(|log| log.cluster != wire.cluster),
             reserved_id: has_reserved_id.then_some(wire.etcd_id),
             has_removed_requester: wire.has_removed_requester,
@@ -171,7 +182,9 @@ impl DiscoveryWireMessage {
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<DiscoveryWireMessage> {
-        DiscoveryWireMessage::decode(bytes.strip_prefix(PREFIX)?).ok().filter(DiscoveryWireMessage::is_valid)
+        DiscoveryWireMessage::decode(bytes.strip_prefix(PREFIX)?)
+            .ok()
+            .filter(DiscoveryWireMessage::is_valid)
     }
 
     fn is_valid(&self) -> bool {
@@ -185,9 +198,17 @@ impl DiscoveryWireMessage {
             && self.member_entry.as_ref().is_none_or(|entry| entry.is_for_initial_member(self.node))
     }
 
-    fn from_sender(ServerDescription { id, name, peer_addr, rpc_addr, cluster_name, state }: ServerDescription) -> DiscoveryWireMessage {
-        let sender =
-            DiscoveryWireMessage { node: id.0, name, peer_addr, rpc_addr, cluster_name, ..DiscoveryWireMessage::default() };
+    fn from_sender(
+        ServerDescription { id, name, peer_addr, rpc_addr, cluster_name, state }: ServerDescription,
+    ) -> DiscoveryWireMessage {
+        let sender = DiscoveryWireMessage {
+            node: id.0,
+            name,
+            peer_addr,
+            rpc_addr,
+            cluster_name,
+            ..DiscoveryWireMessage::default()
+        };
         match state {
             LifecycleState::Searching(search) => {
                 let copy = search.copy.unwrap_or_default();
@@ -223,7 +244,8 @@ impl DiscoveryWireMessage {
         }
     }
 
-    /// Decodes the sender's description. Returns `None` if the sender takes part in bootstrap ballots, but its name or addresses would not fit in a configuration.
+    /// Decodes the sender's description. Returns `None` if the sender takes part in bootstrap
+    /// ballots, but its name or addresses would not fit in a configuration.
     fn into_sender(self) -> Option<ServerDescription> {
         let state = if self.cluster != 0 {
             LifecycleState::Member(JoinedState {

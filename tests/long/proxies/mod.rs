@@ -1,6 +1,9 @@
 //! Runs the Rust client and etcd's Go client behind the proxies of docs/proxies.md: `make proxies`.
 //!
-//! Each client holds a lock, and works in rounds. In a round it writes one key concurrently under the lock, reads the key, and waits for the events of those writes. A call may fail only after a member has been frozen. The test fails on a lost or duplicated write or event, and on a lost lock.
+//! Each client holds a lock, and works in rounds. In a round it writes one key concurrently under
+//! the lock, reads the key, and waits for the events of those writes. A call may fail only after a
+//! member has been frozen. The test fails on a lost or duplicated write or event, and on a lost
+//! lock.
 
 mod plain_keys;
 
@@ -34,7 +37,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(20);
 const GOOD_ROUNDS: usize = 10;
 const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
 
-/// Returns HAProxy's configuration from the manual, which has a listing for plaintext and a diff for TLS.
+/// Returns HAProxy's configuration from the manual, which has a listing for plaintext and a diff
+/// for TLS.
 fn haproxy_configuration(has_tls: bool) -> String {
     let manual = fs::read_to_string(MANUAL).expect(MANUAL);
     let (_, section) = manual.split_once("## HAProxy\n").expect("the manual has this heading");
@@ -50,7 +54,8 @@ fn haproxy_configuration(has_tls: bool) -> String {
     text
 }
 
-/// Returns a file of `deploy/proxies`. With TLS, each group of `#tls` lines replaces the line above it.
+/// Returns a file of `deploy/proxies`. With TLS, each group of `#tls` lines replaces the line above
+/// it.
 fn nginx_configuration(name: &str, has_tls: bool) -> String {
     let text = fs::read_to_string(format!("{NGINX_FILES}/{name}.conf")).expect(name);
     if !has_tls {
@@ -70,7 +75,8 @@ fn nginx_configuration(name: &str, has_tls: bool) -> String {
     lines.join("\n")
 }
 
-/// Starts a cluster. With TLS, also writes the proxy's certificate, and returns the path of the CA's certificate.
+/// Starts a cluster. With TLS, also writes the proxy's certificate, and returns the path of the
+/// CA's certificate.
 async fn start_cluster(size: usize, has_tls: bool) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::empty();
     let mut ca = PathBuf::new();
@@ -85,7 +91,8 @@ async fn start_cluster(size: usize, has_tls: bool) -> (Cluster, PathBuf) {
     (cluster.grow(size).await, ca)
 }
 
-/// Starts a proxy at `addr`, in front of three `members`. `name` is `HAProxy`, or the stem of an nginx config file.
+/// Starts a proxy at `addr`, in front of three `members`. `name` is `HAProxy`, or the stem of an
+/// nginx config file.
 fn start_proxy(name: &str, addr: &str, members: &[String], cluster: &Cluster) -> Process {
     let has_tls = cluster.options.tls.is_some();
     let (program, text) = match name {
@@ -196,7 +203,8 @@ impl Clients<'_> {
     }
 }
 
-/// Reads through the proxy until it has used all members. Each read opens a new connection, because HAProxy balances connections, not requests.
+/// Reads through the proxy until it has used all members. Each read opens a new connection, because
+/// HAProxy balances connections, not requests.
 async fn until_all_are_used(connect: &impl Fn() -> Client, proxy: &mut Process) {
     let mut used = BTreeSet::new();
     poll::until("the proxy uses all members", READY_LIMIT, async || {

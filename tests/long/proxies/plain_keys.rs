@@ -20,13 +20,15 @@ use tokio::sync::Mutex;
 
 use super::{start_cluster, start_proxy};
 
-/// A key with `..` in it. nginx resolves the dots before it chooses a location, but passes the path on unchanged.
+/// A key with `..` in it. nginx resolves the dots before it chooses a location, but passes the path
+/// on unchanged.
 const CONTESTED_KEY: &str = "../contested";
 const COMPETING_VALUE: &str = "rival";
 const HTTP_1: &str = "--http1.1";
 const HTTP_2: &str = "--http2-prior-knowledge";
 
-/// A competing client, which writes its own value back to the contested key after every other write.
+/// A competing client, which writes its own value back to the contested key after every other
+/// write.
 struct CompetingWriter {
     client: Client,
     /// The number of other clients' writes that this client has overwritten.
@@ -34,7 +36,8 @@ struct CompetingWriter {
 }
 
 impl CompetingWriter {
-    /// Writes this client's value back. Returns the number of writes that other clients have made so far.
+    /// Writes this client's value back. Returns the number of writes that other clients have made
+    /// so far.
     async fn restore(&self) -> usize {
         let mut overwritten = self.overwritten.lock().await;
         let found = self.client.get(CONTESTED_KEY).await;
@@ -45,7 +48,8 @@ impl CompetingWriter {
         *overwritten
     }
 
-    /// Relays one connection of the proxy. After a write of the contested key, closes the connection instead of passing on the response, as if the member had died.
+    /// Relays one connection of the proxy. After a write of the contested key, closes the
+    /// connection instead of passing on the response, as if the member had died.
     async fn relay(&self, mut proxy: TcpStream, member: &str) -> io::Result<()> {
         let writes = self.restore().await;
         let mut member = TcpStream::connect(member).await?;
@@ -114,7 +118,8 @@ impl Proxy {
         Proxy { process, url: format!("{scheme}://{addr}"), ca: ca.clone(), version }
     }
 
-    /// Returns the body of a response, followed by its status code. The code is 000 if there was no response.
+    /// Returns the body of a response, followed by its status code. The code is 000 if there was no
+    /// response.
     async fn curl(&self, key: &str, options: &[&str]) -> String {
         let mut curl = Command::new("curl");
         curl.args(["-q", "-s", "--noproxy", "*", "--path-as-is", "--max-time", "60"]);
@@ -128,7 +133,8 @@ impl Proxy {
     }
 }
 
-/// Checks that long polls outlast the proxy's short timeouts, and end at their own timeout or at a change.
+/// Checks that long polls outlast the proxy's short timeouts, and end at their own timeout or at a
+/// change.
 async fn wait_through(proxy: &Proxy, client: &Client) {
     let since = client.set("waited/a", "old").await.expect("the member serves");
     let change = async {
@@ -151,7 +157,8 @@ async fn test(name: &str, has_tls: bool, versions: &[&'static str]) {
     let client = started.0.client();
     let member = &started.0.nodes[0].rpc_addr;
     client.set(CONTESTED_KEY, COMPETING_VALUE).await.expect("the member serves");
-    let competitor = Arc::new(CompetingWriter { client: client.clone(), overwritten: Mutex::new(0) });
+    let competitor =
+        Arc::new(CompetingWriter { client: client.clone(), overwritten: Mutex::new(0) });
     let mut relays = Vec::new();
     for _ in 0..3 {
         relays.push(start_relay(&competitor, member).await);
@@ -164,7 +171,8 @@ async fn test(name: &str, has_tls: bool, versions: &[&'static str]) {
         assert_eq!(proxy.curl("a//b%23", &["-X", "PUT", "-d", version]).await, "204");
         assert_eq!(client.get("a//b#").await.expect("the key is as it was sent").value, version);
 
-        // For HTTP/2, only nginx adds a `Host` header. That does not affect browsers, which use HTTP/2 only with TLS.
+        // For HTTP/2, only nginx adds a `Host` header. That does not affect browsers, which use
+        // HTTP/2 only with TLS.
         let is_browser = has_tls || *version == HTTP_1 || name != "HAProxy";
         let agent = ["--user-agent", if is_browser { "Gecko" } else { "curl" }];
         assert_eq!(proxy.curl("a//b%23", &agent).await, format!("{version}200"));
@@ -178,7 +186,8 @@ async fn test(name: &str, has_tls: bool, versions: &[&'static str]) {
         }
         drop(proxy);
 
-        // The proxy must not retry a write. Each write gets a new proxy, which has not marked any member as down.
+        // The proxy must not retry a write. Each write gets a new proxy, which has not marked any
+        // member as down.
         for write in [&["-X", "PUT", "-d", "lost"][..], &["-X", "DELETE"]] {
             let proxy = Proxy::start(name, &relays, &started, version).await;
             let before = competitor.restore().await;

@@ -1,4 +1,5 @@
-//! Tests a restore against a mock of Azure Blob Storage. The mock covers what the Azurite emulator cannot: listings that start at an offset, and a wrong server clock.
+//! Tests a restore against a mock of Azure Blob Storage. The mock covers what the Azurite emulator
+//! cannot: listings that start at an offset, and a wrong server clock.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,7 +11,8 @@ use super::mock::MockHttpServer;
 
 const PAGE_ITEMS: usize = 4;
 
-/// Returns one page of the listing that `query` requests. The parameters `startFrom` and `marker` are inclusive.
+/// Returns one page of the listing that `query` requests. The parameters `startFrom` and `marker`
+/// are inclusive.
 fn listing(root: &Path, query: &str) -> io::Result<String> {
     let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name)).unwrap_or("");
     let prefix = value("prefix=");
@@ -38,7 +40,8 @@ fn listing(root: &Path, query: &str) -> io::Result<String> {
     ))
 }
 
-/// Returns the HTTP status and body for one request, serving the files below `root`. A range request always gets the whole file.
+/// Returns the HTTP status and body for one request, serving the files below `root`. A range
+/// request always gets the whole file.
 pub(super) fn respond(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
     let target = head.split(' ').nth(1).unwrap_or_default();
     let path = root.join(target.trim_start_matches("/shop/"));

@@ -1,4 +1,5 @@
-//! Tests the archive commands against a mock of S3 that has a wrong clock and rejects requests with checksum headers.
+//! Tests the archive commands against a mock of S3 that has a wrong clock and rejects requests with
+//! checksum headers.
 
 use std::assert_matches;
 use std::fs;
@@ -30,7 +31,8 @@ fn listing(root: &Path, query: &str) -> io::Result<String> {
     Ok(format!("<ListBucketResult>{}</ListBucketResult>", items.concat()))
 }
 
-/// Returns the HTTP status and body for one request, serving the files below `root`. A range request always gets the whole file.
+/// Returns the HTTP status and body for one request, serving the files below `root`. A range
+/// request always gets the whole file.
 pub(super) fn respond(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
     let target = head.split(' ').nth(1).unwrap_or_default();
     let path = root.join(target.trim_start_matches("/bucket/"));

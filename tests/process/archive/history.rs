@@ -1,4 +1,5 @@
-//! Tests `mokv history --from` with an archive, and how the commands that read past revisions behave after a restore.
+//! Tests `mokv history --from` with an archive, and how the commands that read past revisions
+//! behave after a restore.
 
 use mokv_test_support::backup::start_from;
 use mokv_test_support::cluster::Cluster;
@@ -7,8 +8,8 @@ use serde_json::Value;
 use super::{Archive, state, stop};
 
 #[tokio::test]
-async fn an_archive_has_older_history_with_times_and_reports_its_gaps() -> Result<(), mokv_client::Error>
-{
+async fn an_archive_has_older_history_with_times_and_reports_its_gaps()
+-> Result<(), mokv_client::Error> {
     let cluster = Cluster::start(1).await.with_long_timeouts();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
     let client = cluster.client();
@@ -30,7 +31,8 @@ async fn an_archive_has_older_history_with_times_and_reports_its_gaps() -> Resul
     assert!(rows[1][..3] == ["5", "DELETE", "0"] && rows[1][3].ends_with("+02:00"), "{rows:?}");
     archive.run("history never --from URL").await.says(3, "has no version");
 
-    // No archiver runs during these writes, and they are compacted, so the archive gets a hole. The next base backup has only the last value.
+    // No archiver runs during these writes, and they are compacted, so the archive gets a hole. The
+    // next base backup has only the last value.
     client.set("k", "lost").await?;
     client.set("k", "after the hole").await?;
     client.compact(client.set("other", "").await?).await?;
@@ -77,7 +79,8 @@ async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_
         assert_eq!(run(&format!("export{from}")).await, exported, "{from}");
     }
 
-    // The late archiver starts after this first write, so it has the write only in its base backup, not in its log.
+    // The late archiver starts after this first write, so it has the write only in its base backup,
+    // not in its log.
     client.delete("k").await?;
     let first = restored + 1;
     let _late_archiver = late.start("late.log", &endpoints);
@@ -104,7 +107,8 @@ async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_
 }
 
 #[tokio::test]
-async fn an_undo_fills_a_hole_from_the_next_base_backup_or_fails() -> Result<(), mokv_client::Error> {
+async fn an_undo_fills_a_hole_from_the_next_base_backup_or_fails() -> Result<(), mokv_client::Error>
+{
     let cluster = Cluster::start(1).await.with_long_timeouts();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
     let client = cluster.client();

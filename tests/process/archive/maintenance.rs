@@ -1,4 +1,5 @@
-//! Tests the maintenance of an archive: monitoring its age, retention, timelines that have ended, and restore drills.
+//! Tests the maintenance of an archive: monitoring its age, retention, timelines that have ended,
+//! and restore drills.
 
 use std::fs;
 
@@ -100,7 +101,8 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     let command = format!("mokv archive prune '{}' --timeline 1", archive.url);
     let warns = async || ensure(archiver.output().contains(&command), archiver.output());
     poll::until("the archiver names the timeline", READY_LIMIT, warns).await;
-    // The archiver logs the new timeline before it has stored any object of it, so wait for the archive too.
+    // The archiver logs the new timeline before it has stored any object of it, so wait for the
+    // archive too.
     poll::until("the archive has the new timeline", READY_LIMIT, async || {
         let status = archive.run("archive status URL").await;
         ensure(status.stdout.contains("timeline 2:"), status.stdout)
@@ -133,7 +135,8 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     archive.run("archive status URL").await.says(0, "is damaged");
     archive.run("archive verify URL").await.says(1, "damaged or missing objects");
 
-    // Simulate an interrupted deletion of the timeline: its base backups are gone, but its log remains.
+    // Simulate an interrupted deletion of the timeline: its base backups are gone, but its log
+    // remains.
     bases.iter().for_each(|base| fs::remove_file(base).expect("it exists"));
     archive.run("archive verify URL").await.says(0, "it has no base");
 
@@ -154,7 +157,8 @@ async fn a_drill_takes_over_neither_the_restores_nor_the_retention() {
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
     let runs = [(" --retention 90d", 1), (" --retention 1h", 2), ("", 1)];
     for (number, (flag, timeline)) in runs.into_iter().enumerate() {
-        // The member first runs the production cluster, then an empty cluster for a drill, and then production again.
+        // The member first runs the production cluster, then an empty cluster for a drill, and then
+        // production again.
         cluster.kill_all();
         let data = &cluster.nodes[0].data_dir;
         let aside = cluster.directory().join("aside");

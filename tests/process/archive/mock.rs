@@ -1,4 +1,5 @@
-//! A mock HTTP server that stands in for a bucket, a proxy or a credentials service. Its `Date` header is in the year 2100.
+//! A mock HTTP server that stands in for a bucket, a proxy or a credentials service. Its `Date`
+//! header is in the year 2100.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +13,8 @@ pub(super) struct MockHttpServer {
 }
 
 impl MockHttpServer {
-    /// Starts a server. `respond` receives each request as one line, and returns the status and the complete body of the response.
+    /// Starts a server. `respond` receives each request as one line, and returns the status and the
+    /// complete body of the response.
     pub(super) fn start(
         respond: impl Fn(&str) -> io::Result<(u16, Vec<u8>)> + Send + 'static,
     ) -> MockHttpServer {

@@ -1,16 +1,17 @@
-//! Tests `mokv archive`, and restores from an archive, as an operator uses them. The submodule `faults` does so while it kills the processes involved.
+//! Tests `mokv archive`, and restores from an archive, as an operator uses them. The submodule
+//! `faults` does so while it kills the processes involved.
 
 mod azure;
 mod bucket;
 mod export;
 mod faults;
 mod history;
+mod maintenance;
 mod mock;
 mod outages;
 mod proxies;
-mod released;
 mod reconnect_points;
-mod maintenance;
+mod released;
 
 use std::ffi::OsString;
 use std::fs;
@@ -33,7 +34,8 @@ use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// An archive under test: its URL, the environment variables needed to access it, and the executable that runs commands on it.
+/// An archive under test: its URL, the environment variables needed to access it, and the
+/// executable that runs commands on it.
 #[derive(Clone)]
 struct Archive {
     binary: OsString,
@@ -52,7 +54,8 @@ impl Archive {
         }
     }
 
-    /// Builds a `mokv` command from `line`, replacing `URL` by the archive's URL. A `~` stands for a space within an argument.
+    /// Builds a `mokv` command from `line`, replacing `URL` by the archive's URL. A `~` stands for
+    /// a space within an argument.
     fn command(&self, line: &str) -> tokio::process::Command {
         let words = line.split(' ').map(|it| it.replace('~', " ").replace("URL", &self.url));
         let mut command = cli::command_of(&self.binary, words);
@@ -71,7 +74,8 @@ impl Archive {
         Process::spawn(command.as_std_mut(), &self.scratch.join(log)).expect("mokv can be started")
     }
 
-    /// Waits until the newest timeline has the number `timeline`, and `revision` can be restored from it. Returns that timeline's restorable ranges of revisions.
+    /// Waits until the newest timeline has the number `timeline`, and `revision` can be restored
+    /// from it. Returns that timeline's restorable ranges of revisions.
     async fn until_has(&self, timeline: u64, revision: u64) -> Vec<(u64, u64)> {
         let what = format!("timeline {timeline} has revision {revision}");
         poll::until(&what, READY_LIMIT, async || {
@@ -89,7 +93,8 @@ impl Archive {
         .await
     }
 
-    /// Replaces the first member of `cluster` by a restore that keeps the revision. Returns the command's result.
+    /// Replaces the first member of `cluster` by a restore that keeps the revision. Returns the
+    /// command's result.
     async fn restore(&self, cluster: &mut Cluster, flags: &str) -> CommandResult {
         self.restore_with(cluster, &format!("--bump-revision=0 {flags}")).await
     }
@@ -247,7 +252,8 @@ async fn a_change_of_users_is_archived_and_old_bases_are_pruned() {
 #[tokio::test]
 async fn an_archiver_follows_a_change_of_certificates() {
     let mut cluster = Cluster::empty();
-    let [old, new] = ["old", "new"].map(|name| CertificateAuthority::new(name).expect("an authority"));
+    let [old, new] =
+        ["old", "new"].map(|name| CertificateAuthority::new(name).expect("an authority"));
     cluster.settings = ClusterTlsFiles::new(&cluster, &old).settings();
     cluster.options.tls = Some(trusting(&[&old, &new]));
     let mut cluster = cluster.grow(1).await;

@@ -1,4 +1,5 @@
-//! Tests the archive commands against mocks of S3 and Azure that throttle requests, drop connections, or return a proxy's error page.
+//! Tests the archive commands against mocks of S3 and Azure that throttle requests, drop
+//! connections, or return a proxy's error page.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -12,13 +13,15 @@ use super::{Archive, azure, bucket, fixture};
 const URLS: [&str; 2] = ["s3://bucket/archive", "az://shop/archive"];
 const COMMANDS: [&str; 2] = ["snapshot status URL", "archive verify URL"];
 const PAGE: &str = "<html><body>Back soon</body></html>";
-/// A number of consecutive failures that exceeds the normal retry limit of a request. Only the longer retries for an outage get past it.
+/// A number of consecutive failures that exceeds the normal retry limit of a request. Only the
+/// longer retries for an outage get past it.
 const FAILURES: usize = 7;
 
 /// The status and body of a faulty response, or `None` to close the connection without a response.
 type Fault = Option<(u16, &'static str)>;
 
-/// Serves the archive `local` through a mock at `url`. The first `count` requests that contain `part` get `fault` in place of the real response.
+/// Serves the archive `local` through a mock at `url`. The first `count` requests that contain
+/// `part` get `fault` in place of the real response.
 fn serve(
     local: &Archive,
     url: &str,

@@ -5,7 +5,8 @@ use std::fs;
 use super::Archive;
 use super::mock::MockHttpServer;
 
-/// A response body that has the fields of every credentials service, so that one mock can stand in for all of them.
+/// A response body that has the fields of every credentials service, so that one mock can stand in
+/// for all of them.
 const CREDENTIALS: &str = r#"{"AccessKeyId": "a", "SecretAccessKey": "b", "Token": "c",
     "Expiration": "2100-01-01T00:00:00Z", "access_token": "d", "expires_on": "4102444800"}"#;
 

@@ -1,4 +1,6 @@
-//! Tests restores across a reconnect point (a "seam" in the manual), where the archiver reconnected and could not verify that the source still had the same history. Also tests that a healthy source causes no such point.
+//! Tests restores across a reconnect point (a "seam" in the manual), where the archiver reconnected
+//! and could not verify that the source still had the same history. Also tests that a healthy
+//! source causes no such point.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +13,9 @@ use mokv_test_support::poll::{self, ensure};
 
 use super::{Archive, fixture, stop};
 
-/// Returns a copy of `tests/fixtures/archives/2`, which has a reconnect point before revision 4, and the path of its base backup at revision 5. That backup is renamed so that its file name says that it contains no earlier history.
+/// Returns a copy of `tests/fixtures/archives/2`, which has a reconnect point before revision 4,
+/// and the path of its base backup at revision 5. That backup is renamed so that its file name says
+/// that it contains no earlier history.
 fn compacted_after_a_reconnect(cluster: &Cluster) -> (Archive, PathBuf) {
     let archive = fixture(cluster, 2);
     let base = archive.objects("base").remove(1);

@@ -1,4 +1,5 @@
-//! Tests that this build and the archivers of earlier releases can use the same archive. `make upgrade` runs these tests.
+//! Tests that this build and the archivers of earlier releases can use the same archive.
+//! `make upgrade` runs these tests.
 
 use std::ffi::{OsStr, OsString};
 use std::process::Command;
@@ -135,7 +136,8 @@ async fn rolling_restart(cluster: &mut Cluster, signal: Signal, writers: &Writer
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
 async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
-    // These releases do not support archive format 2, so the test skips them. Every later release is tested.
+    // These releases do not support archive format 2, so the test skips them. Every later release
+    // is tested.
     if [" 0.1.0", " 0.2.0", " 0.3.0", " 0.4.0"].into_iter().find_map(released).is_some() {
         return;
     }

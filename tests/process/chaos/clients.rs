@@ -1,4 +1,5 @@
-//! Runs the clients of a chaos round, which record their calls and the responses for the linearizability checker.
+//! Runs the clients of a chaos round, which record their calls and the responses for the
+//! linearizability checker.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv::types::Revision;
-use mokv_checker::history::{ClientCall, ClientHistory, WorkloadKey, CallResult, WorkloadValue};
+use mokv_checker::history::{CallResult, ClientCall, ClientHistory, WorkloadKey, WorkloadValue};
 use mokv_client::{Client, Deleted, Error};
 use mokv_test_support::poll;
 use tokio::task::JoinSet;
@@ -19,13 +20,17 @@ use super::leases::{self, Leases};
 use super::security::{self, Endpoint};
 use super::watches::{self, Watches};
 
-/// The burst sizes of the clients of each member: one client for each entry, which makes that many concurrent calls. Lists, large values and one call of each burst are unary, so about half of all calls go through a pipeline.
+/// The burst sizes of the clients of each member: one client for each entry, which makes that many
+/// concurrent calls. Lists, large values and one call of each burst are unary, so about half of all
+/// calls go through a pipeline.
 const BURSTS: [u32; 3] = [1, 1, 6];
 const LEASE_HOLDERS: usize = 8;
-/// The time limit for the last leases to expire, and for the watchers to catch up. The wait is long only on a busy machine.
+/// The time limit for the last leases to expire, and for the watchers to catch up. The wait is long
+/// only on a busy machine.
 const SETTLE_LIMIT: Duration = Duration::from_secs(30);
 const KEYS: u64 = 24;
-/// One in this many values is large, so that a minute of writes fills the log enough to trigger snapshots.
+/// One in this many values is large, so that a minute of writes fills the log enough to trigger
+/// snapshots.
 const LARGE_EVERY: u64 = 4;
 const LARGE_BYTES: usize = 32 << 10;
 /// The interval at which the leader is recorded.
@@ -85,16 +90,20 @@ impl RunRecorder {
         mem::take(&mut self.recorded.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Checks that no call failed that began after the cluster's time limit for recovering from the last fault.
+    /// Checks that no call failed that began after the cluster's time limit for recovering from the
+    /// last fault.
     pub(super) fn check_recovery(&self) -> Result<(), String> {
         let recorded = self.now().1;
         let healed_us = recorded.healed_us.expect("the run ended");
         let calm_us = healed_us + RECOVERY_LIMIT.as_micros() as u64;
         let calls = recorded.history.operations.iter().filter(|call| call.invoked_us > calm_us);
         let (answered, failed): (Vec<_>, Vec<_>) = calls
-            // Only lease holders send transactions, and they are aborted mid-call, so ignore their failures.
+            // Only lease holders send transactions, and they are aborted mid-call, so ignore their
+            // failures.
             .filter(|call| call.call != ClientCall::Txn)
-            .partition(|call| call.completion().is_some_and(|(_, response)| *response != CallResult::NotDone));
+            .partition(|call| {
+                call.completion().is_some_and(|(_, response)| *response != CallResult::NotDone)
+            });
         assert!(!answered.is_empty(), "there was no call after the recovery");
         let Some(first) = failed.first() else { return Ok(()) };
         Err(format!("{} calls failed after the recovery, first {first:?}", failed.len()))
@@ -113,7 +122,8 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Starts the clients of each member, the watchers, the lease holders, and the unauthenticated clients.
+    /// Starts the clients of each member, the watchers, the lease holders, and the unauthenticated
+    /// clients.
     pub(super) fn start(
         endpoints: &[Endpoint],
         recording: &Arc<RunRecorder>,
@@ -211,7 +221,10 @@ async fn call_once(recording: Arc<RunRecorder>, client: Client, number: u32, see
         let (now_us, mut recorded) = recording.now();
         let key = WorkloadKey(prng.below(KEYS) as u16);
         let call = match prng.below(100) {
-            0..45 => ClientCall::Set { key, value: WorkloadValue(recorded.history.operations.len() as u64) },
+            0..45 => ClientCall::Set {
+                key,
+                value: WorkloadValue(recorded.history.operations.len() as u64),
+            },
             45..50 => ClientCall::Delete { key },
             50..90 => ClientCall::Get { key },
             90..95 => ClientCall::StaleGet { key },

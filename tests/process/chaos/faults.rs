@@ -19,7 +19,8 @@ use super::clients::{FaultEvent, RunRecorder};
 use super::network::{self, LinkFaults};
 use super::security::{Endpoint, administrator};
 
-/// The time limit for all members to be serving voters again. A fault that waits longer for that is skipped.
+/// The time limit for all members to be serving voters again. A fault that waits longer for that is
+/// skipped.
 const ALL_VOTERS_LIMIT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -30,10 +31,14 @@ const ZEROS: [u8; 4096] = [0; 4096];
 const FULL_LIMIT: Duration = Duration::from_secs(15);
 /// Servers log this when they need disk space and there is none.
 const FULL: &str = "disk full";
-/// An upper bound on the size of one write to the log under this workload. The last write is never corrupted: recovery would take that for a torn write (src/storage/wal/replay.rs), and the server would lose acknowledged entries.
+/// An upper bound on the size of one write to the log under this workload. The last write is never
+/// corrupted: recovery would take that for a torn write (src/storage/wal/replay.rs), and the server
+/// would lose acknowledged entries.
 const LAST_WRITE_BYTES: usize = 1 << 20;
 
-/// A kind of fault. The order of the variants matters. Those that remove a voter come first, and are injected only while no other voter is missing, because no cluster survives the loss of a majority. `Pause` and all later ones last until they are healed.
+/// A kind of fault. The order of the variants matters. Those that remove a voter come first, and
+/// are injected only while no other voter is missing, because no cluster survives the loss of a
+/// majority. `Pause` and all later ones last until they are healed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Fault {
     /// A member restarts with an empty disk.
@@ -100,10 +105,12 @@ impl Nemesis {
         self.check_no_member_exited();
         let began_us = self.recording.now().0;
         let effect = match fault {
-            Fault::LoseDisk | Fault::Corruption | Fault::Replace => match self.wait_for_all_voters().await {
-                Ok(()) => self.remove_voter(fault, prng).await,
-                Err(missing) => Err(missing),
-            },
+            Fault::LoseDisk | Fault::Corruption | Fault::Replace => {
+                match self.wait_for_all_voters().await {
+                    Ok(()) => self.remove_voter(fault, prng).await,
+                    Err(missing) => Err(missing),
+                }
+            }
             Fault::Restart => self.restart(prng).await,
             Fault::Transfer => self.transfer(prng).await,
             Fault::Kill => self.kill(prng).await,
@@ -166,7 +173,8 @@ impl Nemesis {
         packets
     }
 
-    /// Records that all faults have ended. A network fault that affected no packet is recorded as having no effect.
+    /// Records that all faults have ended. A network fault that affected no packet is recorded as
+    /// having no effect.
     fn end_events(&self, packets: &BTreeMap<Fault, u64>) {
         let (now_us, mut recorded) = self.recording.now();
         recorded.healed_us = Some(now_us);
@@ -224,7 +232,8 @@ impl Nemesis {
                 let file = self.corrupt_file(number, prng);
                 let logged = self.cluster.nodes[number].output().len();
                 self.cluster.start_node(number);
-                // Wait before the next fault: a corrupt member exits if a fault leaves it no majority or no disk space to heal with.
+                // Wait before the next fault: a corrupt member exits if a fault leaves it no
+                // majority or no disk space to heal with.
                 let response = poll::until("the member serves or heals", READY_LIMIT, async || {
                     assert!(self.is_running(number), "{name} was killed");
                     let output = self.cluster.nodes[number].output().split_off(logged);
@@ -346,7 +355,8 @@ impl Nemesis {
         network::set_link(&self.cluster.nodes[number].name, &self.links[number]);
     }
 
-    /// Restarts a member on a full volume, and waits until its log runs out of space. Removes the preallocated spare segments first, because the log could use them for minutes.
+    /// Restarts a member on a full volume, and waits until its log runs out of space. Removes the
+    /// preallocated spare segments first, because the log could use them for minutes.
     async fn fill_disk(&mut self, prng: &mut Prng) -> Result<String, String> {
         let number = self.random_member(prng);
         if !self.is_running(number) {
@@ -393,7 +403,8 @@ impl Nemesis {
         }
     }
 
-    /// Returns a member's log segments and snapshots, each with the number of offsets at which it may be corrupted.
+    /// Returns a member's log segments and snapshots, each with the number of offsets at which it
+    /// may be corrupted.
     fn corruptible_files(&self, number: usize) -> Vec<(String, usize)> {
         let mut files = Vec::new();
         for name in self.files(number) {
@@ -413,7 +424,8 @@ impl Nemesis {
         files
     }
 
-    /// Overwrites a part of a log segment or a snapshot with random bytes, and returns the file's name.
+    /// Overwrites a part of a log segment or a snapshot with random bytes, and returns the file's
+    /// name.
     fn corrupt_file(&self, number: usize, prng: &mut Prng) -> String {
         let mut files = self.corruptible_files(number);
         assert!(!files.is_empty(), "it had such files before it was killed");
@@ -483,7 +495,8 @@ pub(super) fn latest_leader(statuses: &[Option<Status>]) -> Option<usize> {
     leaders.max().map(|(_, number)| number)
 }
 
-/// Returns whether a process has installed a handler for `signal`, or has exited. A SIGTERM that arrives before the handler would kill the process.
+/// Returns whether a process has installed a handler for `signal`, or has exited. A SIGTERM that
+/// arrives before the handler would kill the process.
 fn handles(process: u32, signal: Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:\t"));

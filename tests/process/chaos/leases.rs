@@ -1,6 +1,8 @@
 //! Runs clients that renew leases and then abandon them, and checks when the leases expire.
 //!
-//! A lease must live for its TTL, counted from when its last acknowledged renewal was sent. A client observes an expiry only after it has happened, so a slow machine cannot make an expiry look early. At the end of a round, all leases and their keys must be gone.
+//! A lease must live for its TTL, counted from when its last acknowledged renewal was sent. A
+//! client observes an expiry only after it has happened, so a slow machine cannot make an expiry
+//! look early. At the end of a round, all leases and their keys must be gone.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,7 +12,9 @@ use std::time::Duration;
 use mokv::prng::Prng;
 use mokv::service::Method;
 use mokv::types::Revision;
-use mokv_checker::history::{ClientCall, ClientHistory, ClientOperation, CallResult, WorkloadValue};
+use mokv_checker::history::{
+    CallResult, ClientCall, ClientHistory, ClientOperation, WorkloadValue,
+};
 use mokv_client::Error;
 use mokv_client::etcdserverpb::{self as pb, request_op::Request};
 use prost::Message;
@@ -21,7 +25,8 @@ use super::security::{self, Endpoint};
 use super::watches::Watches;
 
 pub(super) const KEYS: Range<&str> = "lease/".."lease0";
-/// The TTL of each lease: longer than the grace period that a new leader gives leases, and shorter than the fault-free period at the end of a round.
+/// The TTL of each lease: longer than the grace period that a new leader gives leases, and shorter
+/// than the fault-free period at the end of a round.
 const TTL: Duration = Duration::from_secs(3);
 const MAX_RENEWALS: u64 = 5;
 /// The longest pause before a renewal. It exceeds the TTL, so some renewals race with the expiry.
@@ -39,13 +44,15 @@ pub(super) struct Lease {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
-    /// The granted leases. The key is the position, in the history, of the transaction that writes the lease's keys.
+    /// The granted leases. The key is the position, in the history, of the transaction that writes
+    /// the lease's keys.
     pub(super) granted: BTreeMap<usize, Lease>,
     /// The leases and keys that exist at the end of the round.
     pub(super) remaining: Vec<String>,
 }
 
-/// Returns the keys of a lease. There are two, so that the checks would notice a revision that is delivered only in part.
+/// Returns the keys of a lease. There are two, so that the checks would notice a revision that is
+/// delivered only in part.
 pub(super) fn keys_of(lease: usize) -> Vec<String> {
     ["a", "b"].map(|name| format!("{}{lease}/{name}", KEYS.start)).into()
 }
@@ -86,7 +93,12 @@ pub(super) async fn run(
 }
 
 /// Writes the keys of a lease. Returns the position of the transaction in the history.
-async fn attach_keys(client: u32, recording: &RunRecorder, endpoint: &Endpoint, lease: i64) -> usize {
+async fn attach_keys(
+    client: u32,
+    recording: &RunRecorder,
+    endpoint: &Endpoint,
+    lease: i64,
+) -> usize {
     let id = {
         let (now_us, mut recorded) = recording.now();
         recorded.history.invoke(client, ClientCall::Txn, now_us)
@@ -120,7 +132,8 @@ pub(super) async fn remaining(endpoint: &Endpoint) -> Option<(Vec<String>, u64)>
     Some((leases.chain(keys).collect(), found.header?.revision.cast_unsigned()))
 }
 
-/// Sends one request without retries, so that it takes effect at most once. Returns the response, if there is one.
+/// Sends one request without retries, so that it takes effect at most once. Returns the response,
+/// if there is one.
 async fn call<M: Message + Default>(
     endpoint: &Endpoint,
     method: Method,
@@ -131,17 +144,21 @@ async fn call<M: Message + Default>(
     Some(M::decode(response.body.get(5..)?).expect("a member sends valid messages"))
 }
 
-/// Adds an operation for each lease's expiry to `history`. An expiry takes a revision although no client sent it, and the checker must be able to explain every revision.
+/// Adds an operation for each lease's expiry to `history`. An expiry takes a revision although no
+/// client sent it, and the checker must be able to explain every revision.
 pub(super) fn add_expiries(history: &mut ClientHistory) {
-    let puts = history.operations.iter().filter(|it| it.call == ClientCall::Txn && it.may_have_written());
-    let expiries: Vec<_> = puts.map(|put| ClientOperation { returned: None, ..put.clone() }).collect();
+    let puts =
+        history.operations.iter().filter(|it| it.call == ClientCall::Txn && it.may_have_written());
+    let expiries: Vec<_> =
+        puts.map(|put| ClientOperation { returned: None, ..put.clone() }).collect();
     history.operations.extend(expiries);
     history.operations.sort_by_key(|operation| operation.invoked_us);
 }
 
 /// Checks that no lease expired early, and that none remains.
 pub(super) fn check(leases: &Leases, watches: &Watches) -> Result<(), String> {
-    let rejections = leases.granted.iter().filter_map(|(number, it)| Some((*number, it.rejected_us?)));
+    let rejections =
+        leases.granted.iter().filter_map(|(number, it)| Some((*number, it.rejected_us?)));
     for (number, ended_us) in rejections.chain(deletes(watches)) {
         if let Some(Lease { renewed_us, .. }) = leases.granted.get(&number)
             && ended_us < renewed_us + TTL.as_micros() as u64
@@ -172,7 +189,11 @@ mod tests {
     const RENEWED_US: u64 = 1000;
     const DUE_US: u64 = RENEWED_US + TTL.as_micros() as u64;
 
-    fn check_lease(deleted_us: u64, rejected_us: u64, remaining: Vec<String>) -> Result<(), String> {
+    fn check_lease(
+        deleted_us: u64,
+        rejected_us: u64,
+        remaining: Vec<String>,
+    ) -> Result<(), String> {
         let lease = Lease { renewed_us: RENEWED_US, rejected_us: Some(rejected_us) };
         let response = Response::Events(keys_of(7).into_iter().map(|key| (9, key, None)).collect());
         let watch = vec![Received { at_us: deleted_us, member: 0, response }];

@@ -13,7 +13,8 @@
 //!            target/chaos/SEED-IO: report.html, history.jsonl, logs    report
 //! ```
 //!
-//! `make test-all` runs a few rounds, and `make chaos` runs new seeds for an hour. A seed reproduces the faults and their order, but real processes never repeat a run exactly.
+//! `make test-all` runs a few rounds, and `make chaos` runs new seeds for an hour. A seed
+//! reproduces the faults and their order, but real processes never repeat a run exactly.
 
 mod clients;
 mod faults;
@@ -48,9 +49,11 @@ use self::watches::Response;
 
 /// The seed of the first round, unless `MOKV_CHAOS_SEED` is set.
 const SEED: u64 = 1;
-/// The minimum number of rounds. Two suffice because seeds 1 and 2 differ in every field of their [`RoundSetup`]. `MOKV_CHAOS_MINUTES` adds more rounds.
+/// The minimum number of rounds. Two suffice because seeds 1 and 2 differ in every field of their
+/// [`RoundSetup`]. `MOKV_CHAOS_MINUTES` adds more rounds.
 const MIN_ROUNDS: u64 = 2;
-/// Rounds continue, up to this number, until each fault has taken effect and one recovery has been checked.
+/// Rounds continue, up to this number, until each fault has taken effect and one recovery has been
+/// checked.
 const MAX_ROUNDS_TO_COVER: u64 = 6;
 /// The number of faults that overlap.
 const FAULTS_AT_ONCE: usize = 3;
@@ -58,9 +61,11 @@ const FAULTS_AT_ONCE: usize = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// The time after which a healed cluster must serve every call.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
-/// The fault-free period after the recovery, in which no call may fail and no leader may be elected.
+/// The fault-free period after the recovery, in which no call may fail and no leader may be
+/// elected.
 const FAULT_FREE_PERIOD: Duration = Duration::from_secs(5);
-/// If a timer of this process fires later than this, the machine is overloaded and a failed recovery proves nothing. Another round then follows.
+/// If a timer of this process fires later than this, the machine is overloaded and a failed
+/// recovery proves nothing. Another round then follows.
 const MAX_LATENESS: Duration = Duration::from_millis(50);
 const TIMER: Duration = Duration::from_millis(5);
 
@@ -154,7 +159,8 @@ async fn in_namespaces() {
     assert!(effects.values().all(|count| *count > 0), "a fault never took effect");
 }
 
-/// Runs one round: starts a cluster, injects each fault, and then checks and reports the clients' calls. Returns whether the cluster's recovery has passed its check.
+/// Runs one round: starts a cluster, injects each fault, and then checks and reports the clients'
+/// calls. Returns whether the cluster's recovery has passed its check.
 async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -> bool {
     let io = env::var("MOKV_IO").unwrap_or_else(|_| "auto".to_owned());
     let directory = parent.join(format!("{seed}-{io}"));
@@ -227,7 +233,8 @@ fn report_in(directory: &Path) -> String {
     directory.canonicalize().expect("it exists").join("report.html").display().to_string()
 }
 
-/// Runs a cluster under all faults. Returns `false` if the recovery check failed while the machine was too busy for that result to count.
+/// Runs a cluster under all faults. Returns `false` if the recovery check failed while the machine
+/// was too busy for that result to count.
 async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<RunRecorder>) -> bool {
     let mut prng = Prng::new(seed);
     let setup = RoundSetup::of(seed);
@@ -266,7 +273,8 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<RunRecorder>)
     false
 }
 
-/// Returns the longest delay of a timer of this process during `time`. The servers' heartbeats suffer similar delays, so this measures the machine's load.
+/// Returns the longest delay of a timer of this process during `time`. The servers' heartbeats
+/// suffer similar delays, so this measures the machine's load.
 async fn max_timer_delay(time: Duration) -> Duration {
     let began = Instant::now();
     let mut latest = Duration::ZERO;

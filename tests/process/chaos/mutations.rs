@@ -4,7 +4,9 @@ use mokv_test_support::cluster::Cluster;
 
 use super::{FAILURE, WRONG_ANSWER, rounds};
 
-/// The deliberate bugs that can be enabled in a server built for mutation tests. A chaos round must detect each of them. `accepts-own-death` and `newest-snapshot-removed` are left out, because only the simulator detects them.
+/// The deliberate bugs that can be enabled in a server built for mutation tests. A chaos round must
+/// detect each of them. `accepts-own-death` and `newest-snapshot-removed` are left out, because
+/// only the simulator detects them.
 const MUTATIONS: &[&str] = &[
     "commits-prior-term",
     "forgets-vote",
@@ -26,9 +28,11 @@ const MUTATIONS: &[&str] = &[
     "snapshot-cut-too-early",
     "snapshot-forgets-revision",
 ];
-/// The number of minutes for which new rounds are started, for each mutation and for the run without one.
+/// The number of minutes for which new rounds are started, for each mutation and for the run
+/// without one.
 const MINUTES: &str = "3";
-/// Substrings of the failure messages that mean that a server misbehaved. Any other failure is a bug in the test itself.
+/// Substrings of the failure messages that mean that a server misbehaved. Any other failure is a
+/// bug in the test itself.
 const FINDINGS: &[&str] = &[
     WRONG_ANSWER,
     // A server exited by itself, usually at an assertion.
@@ -74,7 +78,8 @@ fn all_mutations_are_detected() {
     assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
-/// Returns the reason why a round failed, if the cause was a misbehaving server and not the test itself.
+/// Returns the reason why a round failed, if the cause was a misbehaving server and not the test
+/// itself.
 fn finding(output: &str) -> Option<&str> {
     let failure = output.lines().find_map(|line| line.strip_prefix(FAILURE))?;
     FINDINGS.iter().any(|part| failure.contains(part)).then_some(failure)

@@ -1,4 +1,5 @@
-//! Gives each member of a chaos cluster its own network namespace and volume. One bridge connects the namespaces.
+//! Gives each member of a chaos cluster its own network namespace and volume. One bridge connects
+//! the namespaces.
 //!
 //! No cleanup is needed: the kernel removes all of this with the namespaces of the test's process.
 
@@ -12,15 +13,16 @@ use mokv_test_support::cluster::Cluster;
 use mokv_test_support::skip::{self, Requirement};
 
 use super::RoundSetup;
-use super::security::{self, Endpoint, ClientCredentials};
+use super::security::{self, ClientCredentials, Endpoint};
 
-/// The /24 network of the members, whose addresses start at .1. It is reserved for benchmarks and tests (RFC 2544).
+/// The /24 network of the members, whose addresses start at .1. It is reserved for benchmarks and
+/// tests (RFC 2544).
 const NETWORK: &str = "198.18.0";
 const RPC_PORT: u16 = 8400;
 const PEER_PORT: u16 = 8401;
 const METRICS_PORT: u16 = 4000;
-/// The size of a member's volume: the log, its spare files, two snapshots with the history of a long
-/// round (150 MiB each), and the files that a replaced member has set aside.
+/// The size of a member's volume: the log, its spare files, two snapshots with the history of a
+/// long round (150 MiB each), and the files that a replaced member has set aside.
 const VOLUME_MIB: u64 = 768;
 /// The longest time that a packet waits in the queue of a slow link.
 const QUEUE_MS: u64 = 200;
@@ -183,7 +185,8 @@ pub(super) fn set_link(name: &str, link: &LinkFaults) {
     run("tc", &["-netns", name, "-batch", "-"], &format!("qdisc replace dev eth0 root {queue}\n"));
 }
 
-/// Returns how many packets to the member `name` were dropped by a partition, and how many by random loss.
+/// Returns how many packets to the member `name` were dropped by a partition, and how many by
+/// random loss.
 pub(super) fn dropped_packets(name: &str) -> [u64; 2] {
     let rules = run("ip", &["netns", "exec", name, "nft", "list", "ruleset"], "");
     ["ip saddr", "numgen"].map(|condition| {

@@ -1,4 +1,5 @@
-//! Writes an HTML report of a chaos round, with charts of the calls' results, the faults, and the leaders.
+//! Writes an HTML report of a chaos round, with charts of the calls' results, the faults, and the
+//! leaders.
 
 use std::fmt::Write;
 use std::fs;
@@ -20,7 +21,8 @@ const WIDTH: u32 = 1200;
 const HEIGHT: u32 = 260;
 /// Calls are counted in intervals of this length.
 const INTERVAL_US: u64 = 250_000;
-/// The maximum number of successful calls that a chart shows. If there are more, it shows every n-th call.
+/// The maximum number of successful calls that a chart shows. If there are more, it shows every
+/// n-th call.
 const MAX_POINTS: usize = 10_000;
 const OK: RGBColor = RGBColor(46, 125, 50);
 const NOT_DONE: RGBColor = RGBColor(239, 108, 0);

@@ -1,4 +1,5 @@
-//! Enables TLS and access control in a chaos cluster, connects clients, and checks that unauthenticated calls are rejected.
+//! Enables TLS and access control in a chaos cluster, connects clients, and checks that
+//! unauthenticated calls are rejected.
 //!
 //! | caller                    | proves its identity with                      | may                   |
 //! |---------------------------|-----------------------------------------------|-----------------------|
@@ -19,7 +20,7 @@ use mokv::service::Method;
 use mokv_client::{Client, ClientTlsConfig, Credentials, Error, Identity, Options};
 use mokv_test_support::auth::{self, BAD_TOKEN, PASSWORD};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
-use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
+use mokv_test_support::grpc::{self, RawGrpcRequest, RawGrpcResponse};
 use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 use mokv_test_support::{poll, wire};
 use prost::Message;
@@ -34,7 +35,8 @@ use super::{WRONG_ANSWER, network};
 const USER: &str = "alice";
 /// The common name in the client certificate of the fault injector.
 const ADMIN: &str = "ops";
-/// Tokens expire quickly, so that clients must log in again after a restart or a move to another member.
+/// Tokens expire quickly, so that clients must log in again after a restart or a move to another
+/// member.
 const SETTINGS: &str = "auth-token-ttl: 5s\nbcrypt-cost: 4\n";
 const WINDOW_BYTES: u32 = 1 << 20;
 const ANONYMOUS_KEY: &str = "k0";
@@ -46,7 +48,8 @@ const UNAUTHENTICATED: u32 = 16;
 pub(super) struct ClientCredentials {
     trust: ClientTlsConfig,
     connector: TlsConnector,
-    /// The token from the latest login at any member. Raw gRPC calls use it; a `Client` logs in by itself.
+    /// The token from the latest login at any member. Raw gRPC calls use it; a `Client` logs in by
+    /// itself.
     token: Mutex<String>,
 }
 
@@ -89,7 +92,8 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the options for a client that uses only this member. Discovery is off, because failing over to other members would hide this member's faults.
+    /// Returns the options for a client that uses only this member. Discovery is off, because
+    /// failing over to other members would hide this member's faults.
     pub(super) fn options(&self) -> Options {
         let tls = self.security.as_ref().map(|security| security.trust.clone());
         Options { discover: false, tls, ..Options::default() }
@@ -137,7 +141,8 @@ impl Endpoint {
     pub(super) async fn log_in(&self) -> Option<()> {
         let security = self.security.as_ref().expect("only a secure cluster refuses a token");
         let request = pb::AuthenticateRequest { name: USER.into(), password: PASSWORD.into() };
-        let response = self.send(Method::Authenticate, None, &request.encode_to_vec()).await.ok()?;
+        let response =
+            self.send(Method::Authenticate, None, &request.encode_to_vec()).await.ok()?;
         assert!(!response.message.contains("password"), "{WRONG_ANSWER}a login: {response:?}");
         (response.status == Some(0)).then(|| {
             *security.token() = wire::decode::<pb::AuthenticateResponse>(&response).token;
@@ -151,7 +156,10 @@ impl Endpoint {
             self.log_in().await?;
             response = self.send(method, self.token(), message).await.ok()?;
         }
-        assert!(response.status != Some(PERMISSION_DENIED), "{WRONG_ANSWER}{method:?}: {response:?}");
+        assert!(
+            response.status != Some(PERMISSION_DENIED),
+            "{WRONG_ANSWER}{method:?}: {response:?}"
+        );
         Some(response)
     }
 
@@ -163,7 +171,8 @@ impl Endpoint {
     ) -> io::Result<RawGrpcResponse> {
         let (sender, _connection) = self.connect().await?;
         let headers: Vec<_> = token.iter().map(|token| ("token", token.as_str())).collect();
-        let call = RawGrpcRequest { path: method.path(), headers: &headers, body: grpc::framed(message) };
+        let call =
+            RawGrpcRequest { path: method.path(), headers: &headers, body: grpc::framed(message) };
         grpc::exchange(sender, &self.addr, &call).await.map_err(io::Error::other)
     }
 }
@@ -173,7 +182,8 @@ pub(super) fn rejects_token(response: &pb::WatchResponse) -> bool {
     response.created && response.canceled && response.cancel_reason.contains(BAD_TOKEN)
 }
 
-/// Panics if `error` is an authentication or permission error. No fault explains one, because the user has the correct password and access to all keys.
+/// Panics if `error` is an authentication or permission error. No fault explains one, because the
+/// user has the correct password and access to all keys.
 pub(super) fn assert_admitted(error: &Error) {
     let is_wrong_password = error.is_unauthenticated() && error.to_string().contains("password");
     assert!(!error.is_permission_denied() && !is_wrong_password, "{WRONG_ANSWER}{USER}: {error}");
@@ -197,7 +207,8 @@ pub(super) async fn enable(endpoints: &[Endpoint]) {
     let last = [(Method::RoleGrantPermission, grant.encode_to_vec()), (Method::AuthEnable, vec![])];
     for (method, message) in auth::calls_that_add_users().into_iter().chain(last) {
         poll::until(&format!("{method:?} succeeds"), READY_LIMIT, async || {
-            let response = endpoints[0].send(method, None, &message).await.expect("the member runs");
+            let response =
+                endpoints[0].send(method, None, &message).await.expect("the member runs");
             poll::ensure(response.status == Some(0), response.message)
         })
         .await;

@@ -1,4 +1,6 @@
-//! Tests clusters on poor networks. It writes values of the maximum size over links of 10 Mbit/s, where each value takes a second, and over links that drop full-size packets. It also tests the warning about a path that drops UDP.
+//! Tests clusters on poor networks. It writes values of the maximum size over links of 10 Mbit/s,
+//! where each value takes a second, and over links that drop full-size packets. It also tests the
+//! warning about a path that drops UDP.
 
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::run;
@@ -63,7 +65,10 @@ async fn with_a_black_hole() {
         large(client_of(&cluster, leader)).await.expect("it is written");
     }
     for node in cluster.nodes.iter().filter(|node| node.name != cluster.nodes[leader].name) {
-        network::set_link(&node.name, &LinkFaults { narrow: vec![leader], ..LinkFaults::default() });
+        network::set_link(
+            &node.name,
+            &LinkFaults { narrow: vec![leader], ..LinkFaults::default() },
+        );
     }
     let stuck = tokio::spawn(large(client_of(&cluster, leader)));
     poll::until("the leader steps down", READY_LIMIT, async || {
@@ -91,7 +96,10 @@ async fn without_udp() {
         Vec::from_iter(output.lines().filter(|line| line.contains("UDP")).map(str::to_owned))
     };
 
-    network::set_link(&cluster.nodes[0].name, &LinkFaults { without_udp: vec![1], ..LinkFaults::default() });
+    network::set_link(
+        &cluster.nodes[0].name,
+        &LinkFaults { without_udp: vec![1], ..LinkFaults::default() },
+    );
     poll::until("both ends warn", 3 * READY_LIMIT, async || {
         ensure(!warnings(0).is_empty() && !warnings(1).is_empty(), [warnings(0), warnings(1)])
     })

@@ -1,6 +1,8 @@
 //! Runs watchers that move from member to member, and checks their responses.
 //!
-//! The acknowledged writes and the events of all watchers are merged into one log. Each response must be exactly the next part of that log. This shows that events are ordered, complete, sent once and in whole revisions, and that no progress notification skips an event.
+//! The acknowledged writes and the events of all watchers are merged into one log. Each response
+//! must be exactly the next part of that log. This shows that events are ordered, complete, sent
+//! once and in whole revisions, and that no progress notification skips an event.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -13,7 +15,7 @@ use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use mokv::proto::mvccpb::{self, event::EventType};
-use mokv_checker::history::{ClientCall, ClientHistory, CallResult, WorkloadValue};
+use mokv_checker::history::{CallResult, ClientCall, ClientHistory, WorkloadValue};
 use mokv_test_support::grpc;
 use prost::Message;
 use tokio::time::{sleep, timeout};
@@ -23,7 +25,8 @@ use super::leases;
 use super::security::{self, Endpoint};
 
 const ALL_KEYS: Range<&str> = "a".."z";
-/// The key range of each watcher. Leased keys rarely change, so their watcher usually resumes from a progress notification.
+/// The key range of each watcher. Leased keys rarely change, so their watcher usually resumes from
+/// a progress notification.
 pub(super) const WATCHED: [Range<&str>; 3] = [ALL_KEYS, "k2".."k3", leases::KEYS];
 /// The longest time for which a watcher stays at a member.
 const MAX_STAY_MS: u64 = 4000;
@@ -94,7 +97,8 @@ pub(super) async fn run(
             recorded.watches[watcher].push(Received { at_us, member, response });
         };
         let stay = Duration::from_millis(prng.below(MAX_STAY_MS));
-        // Ignore the result, because faults end streams in many ways. A watcher that never catches up fails the round later.
+        // Ignore the result, because faults end streams in many ways. A watcher that never catches
+        // up fails the round later.
         let _ = timeout(stay, watch(&endpoints[member], request, record)).await;
         sleep(INTERVAL).await;
     }
@@ -197,7 +201,8 @@ fn check_response(
     if response.events() != expected {
         return Err(format!("should have had {expected:?}"));
     }
-    // A watcher of all keys must see every revision. This detects a missed lease expiry, or a missed write whose response was lost.
+    // A watcher of all keys must see every revision. This detects a missed lease expiry, or a
+    // missed write whose response was lost.
     let first_write = log.keys().next().map_or(end, |first| next.max(*first));
     match (first_write..end).find(|revision| !log.contains_key(revision)) {
         Some(revision) if *keys == ALL_KEYS => Err(format!("skipped revision {revision}")),
@@ -252,7 +257,8 @@ mod tests {
     use super::Response::{Compacted, Events, Progress};
     use super::*;
 
-    /// Checks the responses of a watcher of all keys against a history of four writes: two acknowledged, one with an unknown outcome, and one rejected.
+    /// Checks the responses of a watcher of all keys against a history of four writes: two
+    /// acknowledged, one with an unknown outcome, and one rejected.
     fn check_responses(responses: Vec<Response>) -> Result<(), String> {
         let set = |id| ClientCall::Set { key: WorkloadKey(1), value: WorkloadValue(id) };
         let mut history = ClientHistory::new();
@@ -282,7 +288,8 @@ mod tests {
             (5, a, None),
             (5, b, None),
         ];
-        let all = all.map(|(revision, key, value)| (revision, key.to_owned(), value.map(WorkloadValue)));
+        let all =
+            all.map(|(revision, key, value)| (revision, key.to_owned(), value.map(WorkloadValue)));
         Events(positions.iter().map(|position| all[*position].clone()).collect())
     }
 
@@ -295,7 +302,8 @@ mod tests {
 
     #[test]
     fn each_broken_guarantee_is_detected() {
-        let put = |revision, value| Events(vec![(revision, "k1".to_owned(), Some(WorkloadValue(value)))]);
+        let put =
+            |revision, value| Events(vec![(revision, "k1".to_owned(), Some(WorkloadValue(value)))]);
         for (responses, reason) in [
             (vec![events(&[1, 2, 0, 3])], "should have had"),
             (vec![events(&[1, 2])], "should have had"),

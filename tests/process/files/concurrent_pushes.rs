@@ -16,7 +16,8 @@ struct RelayedServer {
     work_dir: WorkDir,
     /// Calls the server directly.
     client: Client,
-    /// Receives a sender for each request that the relay holds back. Dropping the sender lets the request pass.
+    /// Receives a sender for each request that the relay holds back. Dropping the sender lets the
+    /// request pass.
     held: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
     _cluster: Cluster,
 }
@@ -35,7 +36,8 @@ impl RelayedServer {
         RelayedServer { work_dir, client: cluster.client(), held, _cluster: cluster }
     }
 
-    /// Runs a push, and calls `disturb` before each of the push's write attempts reaches the server.
+    /// Runs a push, and calls `disturb` before each of the push's write attempts reaches the
+    /// server.
     async fn push(&mut self, line: &str, mut disturb: impl AsyncFnMut(&WorkDir, &Client)) {
         let disturbances = async {
             while let Some(_request) = self.held.recv().await {
@@ -80,7 +82,8 @@ async fn relay(
 async fn two_concurrent_pushes_end_as_if_they_had_run_serially() {
     let mut server = RelayedServer::start().await;
 
-    // The transaction has too few compares to guard the last of 200 keys, so a change of that key makes the push need a second revision.
+    // The transaction has too few compares to guard the last of 200 keys, so a change of that key
+    // makes the push need a second revision.
     for (edit, revisions) in [
         ("echo 2 >second/199", 2),
         ("echo 2 >second/new", 2),
@@ -95,12 +98,13 @@ async fn two_concurrent_pushes_end_as_if_they_had_run_serially() {
         let before = revision(&server.client).await;
 
         let mut second = Some("push second app --prune");
-        server.push("push first app --prune", async |work_dir, _| {
-            if let Some(line) = second.take() {
-                work_dir.run(line).await.ok();
-            }
-        })
-        .await;
+        server
+            .push("push first app --prune", async |work_dir, _| {
+                if let Some(line) = second.take() {
+                    work_dir.run(line).await.ok();
+                }
+            })
+            .await;
 
         assert_eq!(revision(&server.client).await, before + revisions, "{edit}");
         server.work_dir.run("push first app --prune").await.says(0, "nothing to change");
@@ -113,12 +117,13 @@ async fn busy_keys_below_the_prefix_do_not_stop_a_push() {
     server.work_dir.write("in/host", HELD);
 
     let mut attempts = 0;
-    server.push("push in app", async |_, client| {
-        attempts += 1;
-        set_leased(client, &format!("app/lock/{attempts}")).await;
-        client.set("app/counter", attempts.to_string()).await.unwrap();
-    })
-    .await;
+    server
+        .push("push in app", async |_, client| {
+            attempts += 1;
+            set_leased(client, &format!("app/lock/{attempts}")).await;
+            client.set("app/counter", attempts.to_string()).await.unwrap();
+        })
+        .await;
 
     assert_eq!(attempts, 2);
     assert_eq!(server.client.get("app/host").await.unwrap().value, HELD);

@@ -1,8 +1,8 @@
 //! Tests `mokv push` and `mokv pull`. `make recipes` also runs them against etcd.
 
-mod rollback;
-mod prune;
 mod concurrent_pushes;
+mod prune;
+mod rollback;
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mokv_client::{Client, PutRequest, RangeRequest};
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::{self, FAILED, CommandResult};
+use mokv_test_support::cli::{self, CommandResult, FAILED};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::process::Process;
@@ -23,7 +23,8 @@ use tokio::process::Command;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// A working directory in which the test runs commands, with the endpoints and the user for their environment.
+/// A working directory in which the test runs commands, with the endpoints and the user for their
+/// environment.
 struct WorkDir {
     dir: TempDir,
     endpoints: String,
@@ -101,7 +102,8 @@ async fn revision(client: &Client) -> u64 {
     client.range(RangeRequest::new("any")).await.unwrap().revision()
 }
 
-/// Starts a server that commands in the returned working directory reach only through the returned listener. The caller must relay the listener's connections to the server.
+/// Starts a server that commands in the returned working directory reach only through the returned
+/// listener. The caller must relay the listener's connections to the server.
 async fn start_behind_relay() -> (Cluster, WorkDir, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoints = listener.local_addr().unwrap().to_string();
@@ -144,7 +146,10 @@ async fn a_push_writes_only_differences_and_prunes_only_what_a_push_can_write() 
     let before = revision(&client).await;
     let puts = "create\tapp/\\x1b ö\ncreate\tapp/alias/host\nupdate\tapp/db/host\n";
     assert_eq!(work_dir.run("push in app --dry-run").await.ok(), puts);
-    assert_eq!(work_dir.run("push in/ app/ --prune").await.ok(), format!("{puts}delete\tapp/old\n"));
+    assert_eq!(
+        work_dir.run("push in/ app/ --prune").await.ok(),
+        format!("{puts}delete\tapp/old\n")
+    );
     work_dir.run("push in app --prune").await.says(0, "nothing to change");
     assert_eq!(revision(&client).await, before + 1);
 
@@ -251,7 +256,8 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
     work_dir.run("pull app out --mode 0640 --allow-skipped").await.ok();
     assert_eq!(modes(), [0o750, 0o750, 0o640]);
 
-    // Simulate a local edit, and the leftovers of a pull that was killed at each step of switching to a new state.
+    // Simulate a local edit, and the leftovers of a pull that was killed at each step of switching
+    // to a new state.
     for name in ["out/a/b", ".out.mokv/3/half", ".out.mokv/old/half", ".out.mokv/link"] {
         work_dir.write(name, "2");
     }
@@ -283,7 +289,8 @@ async fn the_files_get_the_group_of_the_directory_that_they_replace() {
         ("chgrp -R 0 etc/out/; mokv set app/a/second 2", 0),
         ("install -d -g 1236 etc/out", 1236),
     ] {
-        let ran = work_dir.run_shell(&format!("{preparation}; mokv pull app etc/out --mode 640")).await;
+        let ran =
+            work_dir.run_shell(&format!("{preparation}; mokv pull app etc/out --mode 640")).await;
         assert!(ran.code == Some(0) && !ran.stderr.contains("warning"), "{ran:?}");
         assert_group(group);
     }
@@ -323,7 +330,8 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
     client.set("app/a", "0").await.unwrap();
     work_dir.run("pull app out").await.ok();
 
-    // Two leftover directories that cannot be removed. The second has the number that the next state would get.
+    // Two leftover directories that cannot be removed. The second has the number that the next
+    // state would get.
     let stuck = [".out.mokv/old/stuck", ".out.mokv/2/stuck"];
     let set_modes = |mode| {
         for folder in stuck {
@@ -336,7 +344,8 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
     set_modes(0o500);
 
     // In a user namespace without a uid mapping, file modes apply even to root.
-    let mut pull = work_dir.shell("exec unshare --user mokv pull app out --watch -- cp out/a loaded");
+    let mut pull =
+        work_dir.shell("exec unshare --user mokv pull app out --watch -- cp out/a loaded");
     let _pull = Process::spawn(pull.as_std_mut(), &work_dir.path("log")).unwrap();
     work_dir.until_has("loaded", "0").await;
     let until_state_dir_has = async |names: &str| {
@@ -385,7 +394,8 @@ async fn a_hung_command_gets_a_warning_and_the_changes_follow_its_end() {
     let client = cluster.client();
     client.set("app/a", "1").await.unwrap();
 
-    // The script loops while its marker file exists, so it also ends when a failed test's directory is removed.
+    // The script loops while its marker file exists, so it also ends when a failed test's directory
+    // is removed.
     work_dir.write("reload", "echo >started; while [ -e started ]; do /bin/sleep 0.1; done");
     let _pull = work_dir.spawn("pull app out --watch -- /bin/sh reload");
     work_dir.until_has("started", "\n").await;
@@ -461,7 +471,8 @@ async fn a_command_has_succeeded_even_if_that_cannot_be_recorded() {
     let work_dir = WorkDir::new(&cluster);
     cluster.client().set("app/a", "1").await.unwrap();
 
-    // A dangling symlink in place of the `.done` marker keeps the pull from recording the command's success.
+    // A dangling symlink in place of the `.done` marker keeps the pull from recording the command's
+    // success.
     work_dir.write("reload", "/bin/ln -s nowhere \"$(cd -P out && pwd).done\"");
     work_dir.run("pull app out -- /bin/sh reload").await.says(0, "the command may run again");
 }
@@ -474,7 +485,10 @@ async fn a_watch_survives_the_removal_of_its_files_and_drops_none_silently() {
     client.set("app/a", "1").await.unwrap();
     let _pull = work_dir.spawn("pull app work/out --watch");
     work_dir.until_has("log", "switched").await;
-    work_dir.run("pull app work/out/inner").await.says(FAILED, "inside the directory of another pull");
+    work_dir
+        .run("pull app work/out/inner")
+        .await
+        .says(FAILED, "inside the directory of another pull");
 
     fs::remove_dir_all(work_dir.path("work")).unwrap();
     client.set("app/b", "2").await.unwrap();
@@ -571,7 +585,10 @@ async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_remo
         assert_eq!(revision(&client).await, before[0].revision() + 1);
     }
     work_dir.write("all", work_dir.read("all").replace("held", "taken"));
-    work_dir.run("import all").await.says(0, "skipped 1 keys that have a value; a line with a lease");
+    work_dir
+        .run("import all")
+        .await
+        .says(0, "skipped 1 keys that have a value; a line with a lease");
     assert_eq!(client.get_prefix("app/lock").await.unwrap(), before);
     work_dir.write("all", r#"{"key":"app/lock","value":"mine"}"#);
     work_dir.run("import all").await.says(0, "app/lock has lost its lease, and no longer expires");
@@ -586,5 +603,8 @@ async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_remo
     work_dir.write("blind", r#"{"key":"box","value":"1"}"#);
     work_dir.run("import blind").await.says(0, "may not read");
     work_dir.write("blind", r#"{"key":"box","value":"2","lease":"7","ttl":600}"#);
-    work_dir.run("import blind").await.says(0, "skipped 1 keys with a lease, which this user may not");
+    work_dir
+        .run("import blind")
+        .await
+        .says(0, "skipped 1 keys with a lease, which this user may not");
 }

@@ -1,11 +1,12 @@
-//! Tests the limit on how many keys `mokv push --prune` deletes, and the undo command that it prints.
+//! Tests the limit on how many keys `mokv push --prune` deletes, and the undo command that it
+//! prints.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mokv_client::Client;
 use mokv_test_support::auth;
-use mokv_test_support::cli::{self, FAILED, CommandResult};
+use mokv_test_support::cli::{self, CommandResult, FAILED};
 use mokv_test_support::cluster::Cluster;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -176,20 +177,23 @@ async fn the_printed_undo_works_for_any_prefix_and_user_and_shows_no_password() 
         }
         let before = contents(&root).await;
 
-        let mut push = work_dir.shell(&format!("{before_push} mokv push in \"$P\" --prune {options}"));
+        let mut push =
+            work_dir.shell(&format!("{before_push} mokv push in \"$P\" --prune {options}"));
         let pushed = cli::run(push.env("P", prefix), b"").await;
         assert!(!pushed.stderr.contains(password) && !pushed.stderr.contains('\x1b'), "{pushed:?}");
         assert_ne!(contents(&root).await, before);
 
         let undo = undo_command(&pushed);
-        work_dir.run_shell(&format!("cd /; unset MOKV_ENDPOINTS; echo y | {before_undo} {undo}"))
+        work_dir
+            .run_shell(&format!("cd /; unset MOKV_ENDPOINTS; echo y | {before_undo} {undo}"))
             .await
             .ok();
         assert_eq!(contents(&root).await, before);
     }
 }
 
-/// Relays a connection to the server. The first request that contains `lost` reaches the server, but its response is dropped.
+/// Relays a connection to the server. The first request that contains `lost` reaches the server,
+/// but its response is dropped.
 async fn relay(mut near: TcpStream, addr: String, direct: Client, has_lost: Arc<AtomicBool>) {
     let Ok(mut far) = TcpStream::connect(addr).await else { return };
     let (mut requests, mut to_near) = near.split();

@@ -1,4 +1,6 @@
-//! Tests the clients that keep a copy of keys (`mokv pull`, caches and mirrors) when their cluster is rolled back or comes back empty. Also tests the user errors that would replace all pulled files.
+//! Tests the clients that keep a copy of keys (`mokv pull`, caches and mirrors) when their cluster
+//! is rolled back or comes back empty. Also tests the user errors that would replace all pulled
+//! files.
 
 use mokv_client::{Cache, Error, Keys, Mirror};
 use mokv_test_support::coordination::RunningCommand;
@@ -15,7 +17,8 @@ async fn wipe(cluster: &mut Cluster) -> Client {
     cluster.client()
 }
 
-/// Replaces the only member by a restore of the file `backup`, at a higher revision unless `bump` is 0.
+/// Replaces the only member by a restore of the file `backup`, at a higher revision unless `bump`
+/// is 0.
 async fn restore(cluster: &mut Cluster, work_dir: &WorkDir, bump: u64) {
     cluster.kill_all();
     fs::remove_dir_all(&cluster.nodes[0].data_dir).unwrap();
@@ -37,7 +40,8 @@ async fn compact(client: &Client) {
     client.compact(client.set("other", "").await.unwrap()).await.unwrap();
 }
 
-/// Starts `pull --watch` into `out`, and kills it once it has printed `text`. Returns all that it has printed.
+/// Starts `pull --watch` into `out`, and kills it once it has printed `text`. Returns all that it
+/// has printed.
 async fn watch_until(work_dir: &WorkDir, flags: &str, text: &str) -> String {
     work_dir.write("log", "");
     let mut pull = work_dir.spawn(&format!("pull app out --watch{flags}"));
@@ -79,7 +83,8 @@ async fn copies_keep_their_state_until_half_of_the_keys_are_back() {
         work_dir.until_has(log, "the cluster has gone back").await;
     }
 
-    // The copies keep their old state even after the revision has risen and the history is compacted. The watch still reports new changes.
+    // The copies keep their old state even after the revision has risen and the history is
+    // compacted. The watch still reports new changes.
     work_dir.until_has("watched", "PUT\tapp/a\tearly").await;
     set_all(&client, "x x x x x x", "").await;
     client.delete("app/x").await.unwrap();
@@ -171,7 +176,8 @@ async fn a_single_pull_keeps_its_files_until_it_is_forced() {
     set_all(&cluster.client(), "a b c", "old").await;
     work_dir.run("pull app out --mode 640").await.ok();
 
-    // In the second round, the cluster's revision passes that of the pulled files. In the third, that revision is compacted.
+    // In the second round, the cluster's revision passes that of the pulled files. In the third,
+    // that revision is compacted.
     let client = wipe(&mut cluster).await;
     let mut rejected = None;
     for (names, compacts) in [("a", false), ("a a a a", false), ("a", true)] {
@@ -179,7 +185,8 @@ async fn a_single_pull_keeps_its_files_until_it_is_forced() {
         if compacts {
             compact(&client).await;
         }
-        let ran = rejected.insert(work_dir.run("pull app out --mode 640 -- /bin/cp out/a loaded").await);
+        let ran =
+            rejected.insert(work_dir.run("pull app out --mode 640 -- /bin/cp out/a loaded").await);
         ran.says(FAILED, "lacks 2 of the 3 keys that it had at revision 4");
         assert_eq!(
             [work_dir.list("out"), work_dir.read("out/a"), work_dir.read("loaded")],
@@ -204,13 +211,15 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
     // Release 0.11.0 writes the same bytes, so this also covers its state files.
     assert_eq!(work_dir.read(".out.mokv/last"), "5\0app/\0a\0b\0c\0d\0");
 
-    // At the revision of the pulled files, the new cluster has as many keys as the old one had, so the count does not reveal the loss.
+    // At the revision of the pulled files, the new cluster has as many keys as the old one had, so
+    // the count does not reveal the loss.
     let client = wipe(&mut cluster).await;
     set_all(&client, "a x y z z", "new").await;
     let log = watch_until(&work_dir, "", "lacks 3 of the 4").await;
     assert!(log.contains("pull --watch --force"), "{log}");
 
-    // After the compaction, the cluster shows no sign of the loss. A restarted pull must still keep the old files, and run its command for them.
+    // After the compaction, the cluster shows no sign of the loss. A restarted pull must still keep
+    // the old files, and run its command for them.
     compact(&client).await;
     let mut pull = work_dir.spawn("pull app out --watch -- /bin/cp out/a loaded");
     work_dir.until_has("loaded", "old").await;
@@ -231,7 +240,8 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
     set_all(&wipe(&mut cluster).await, "e", "new").await;
     watch_until(&work_dir, "", "lacks 2 of the 2").await;
 
-    // A scheduled job has backed up the emptied cluster, and the operator accidentally restores that backup.
+    // A scheduled job has backed up the emptied cluster, and the operator accidentally restores
+    // that backup.
     work_dir.run("snapshot save backup").await.ok();
     restore(&mut cluster, &work_dir, 1000).await;
     watch_until(&work_dir, "", "lacks 2 of the 2").await;
@@ -250,7 +260,8 @@ async fn copies_that_were_offline_detect_an_emptied_cluster_that_has_compacted_t
     work_dir.run("pull app once").await.ok();
     watch_until(&work_dir, "", "switched").await;
 
-    // Caches and `watch --initial` are built on this mirror. It lists the keys only when it is polled, so it stays offline meanwhile.
+    // Caches and `watch --initial` are built on this mirror. It lists the keys only when it is
+    // polled, so it stays offline meanwhile.
     let mut mirror = client.mirror(Keys::prefix("app/"));
     mirror.next().await.unwrap();
 
@@ -372,13 +383,15 @@ async fn a_mirror_holds_back_only_the_deletes_of_lost_keys() {
     let mut mirror = client.mirror(Keys::prefix("app/")).holding_back_deletes();
     assert_eq!(next(&mut mirror).await, ("+a +b +c +d".into(), false));
 
-    // The mirror lists the keys only when it is polled, so it sees each new cluster only after these writes.
+    // The mirror lists the keys only when it is polled, so it sees each new cluster only after
+    // these writes.
     set_all(&wipe(&mut cluster).await, "x y", "new").await;
     assert_eq!(next(&mut mirror).await, ("+x +y".into(), true));
     set_all(&wipe(&mut cluster).await, "z", "new").await;
     assert_eq!(next(&mut mirror).await, ("+z".into(), true));
 
-    // The restored cluster also lacks most of the keys. The mirror still deletes `z`, because the restore removed that key, not the data loss.
+    // The restored cluster also lacks most of the keys. The mirror still deletes `z`, because the
+    // restore removed that key, not the data loss.
     restore(&mut cluster, &work_dir, 1000).await;
     assert_eq!(next(&mut mirror).await, ("+a -z".into(), true));
 

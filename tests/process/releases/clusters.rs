@@ -1,6 +1,10 @@
-//! Tests an upgrade in which all members of an old cluster start together, while clients are already calling them.
+//! Tests an upgrade in which all members of an old cluster start together, while clients are
+//! already calling them.
 //!
-//! In old store formats, applying a command for users, leases or locks has no effect. So no such command may enter the log before the format upgrade. `cluster.tar.gz` has the directories of three members that were killed under load, with logs of different lengths. Its `expected.json` has the revision of each acknowledged key.
+//! In old store formats, applying a command for users, leases or locks has no effect. So no such
+//! command may enter the log before the format upgrade. `cluster.tar.gz` has the directories of
+//! three members that were killed under load, with logs of different lengths. Its `expected.json`
+//! has the revision of each acknowledged key.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

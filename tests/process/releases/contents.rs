@@ -1,4 +1,5 @@
-//! Helpers for the data fixtures of releases: unpack a fixture, write test data, and list a cluster's contents.
+//! Helpers for the data fixtures of releases: unpack a fixture, write test data, and list a
+//! cluster's contents.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -44,7 +45,8 @@ pub(super) struct ClusterContents {
     pub(super) shares: Vec<String>,
 }
 
-/// Returns a stopped single-member cluster with the files of a fixture's tarball, and the contents that it must have.
+/// Returns a stopped single-member cluster with the files of a fixture's tarball, and the contents
+/// that it must have.
 pub(super) fn unpack(release: &str, name: &str) -> (Cluster, ClusterContents) {
     println!("{name} of {release}");
     let mut cluster = Cluster::empty();
@@ -72,7 +74,8 @@ pub(super) async fn list(client: &Client) -> Vec<String> {
     lines
 }
 
-/// Returns a line for each quota, and for each lease that has an owner. Releases before store format 5 have neither.
+/// Returns a line for each quota, and for each lease that has an owner. Releases before store
+/// format 5 have neither.
 pub(super) async fn quotas_and_owners(client: &Client) -> Vec<String> {
     let quotas = match client.quotas("").await {
         Err(error) if error.is_unimplemented() => return Vec::new(),
@@ -84,7 +87,8 @@ pub(super) async fn quotas_and_owners(client: &Client) -> Vec<String> {
     quotas.chain(users.map(|(id, user)| format!("{id} of {user}"))).collect()
 }
 
-/// Writes the commands that store format 5 introduced, if the release supports it: quotas, a put that exceeds a quota, and a transaction that deletes a key that it has put.
+/// Writes the commands that store format 5 introduced, if the release supports it: quotas, a put
+/// that exceeds a quota, and a transaction that deletes a key that it has put.
 pub(super) async fn write_format_5_commands(client: &Client, round: usize) {
     match client.set_quota("key/", 1 << (20 + round)).await {
         Err(error) if error.is_unimplemented() => return,

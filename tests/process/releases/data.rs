@@ -1,6 +1,7 @@
 //! Opens the data directories and backups of each release, and compares every key and revision.
 //!
-//! Each fixture is a tarball with the data directory `node-0` or the file `backup.mokv`, and with `expected.json`, which has the responses of the released server.
+//! Each fixture is a tarball with the data directory `node-0` or the file `backup.mokv`, and with
+//! `expected.json`, which has the responses of the released server.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,12 +23,13 @@ use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
 use super::contents::{
-    ClusterContents, EXPECTED, fill_log, if_missing, list, put, quotas_and_owners, tar, unpack, url, write_leases,
-    write_format_5_commands,
+    ClusterContents, EXPECTED, fill_log, if_missing, list, put, quotas_and_owners, tar, unpack,
+    url, write_format_5_commands, write_leases,
 };
 use super::{FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, V0_12, locks, members, releases, run};
 
-/// The fixtures of data directories: stopped without a snapshot, stopped with one, and killed after a restart and several snapshots.
+/// The fixtures of data directories: stopped without a snapshot, stopped with one, and killed after
+/// a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
 const BACKUP: &str = "backup.mokv";
 
@@ -66,7 +68,8 @@ async fn a_released_import_keeps_a_key_that_one_revision_deleted_and_put() {
         }
         let client = client_of(&cluster, 0);
         let present = keys_at(&client, expected.revision).await;
-        // Overwrite `b` after the revision that will be compacted, so that the compaction must keep a version that is not the key's newest.
+        // Overwrite `b` after the revision that will be compacted, so that the compaction must keep
+        // a version that is not the key's newest.
         client.set("z", "value").await.expect("the server takes writes");
         let compacted = client.delete("z").await.expect("the server takes writes").revision;
         let revision = client.set("b", "later").await.expect("the server takes writes");
@@ -77,7 +80,8 @@ async fn a_released_import_keeps_a_key_that_one_revision_deleted_and_put() {
         let expected = ClusterContents { revision, listed, history, leases, ..expected };
         compact(&cluster, compacted).await;
         compare(&cluster, &expected).await;
-        // Replaying the log frees all compacted versions, and so does a backup of the directory. Both must keep the same contents.
+        // Replaying the log frees all compacted versions, and so does a backup of the directory.
+        // Both must keep the same contents.
         cluster.kill(0);
         start(&mut cluster).await;
         compare(&cluster, &expected).await;
@@ -290,7 +294,8 @@ pub(super) async fn record(release: &str) {
             revision = write_keys(&client, round).await;
             if has_history {
                 revision = write_transactions(&client, round).await;
-                // Compact only a third, so that revisions from before the last snapshot remain in the history.
+                // Compact only a third, so that revisions from before the last snapshot remain in
+                // the history.
                 compact(&cluster, revision / 3).await;
             }
             while round == 1 && count_snapshots(&cluster.nodes[0].data_dir) < snapshots {
@@ -315,8 +320,14 @@ pub(super) async fn record(release: &str) {
         let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
         let has_users = has_leases;
         let locks = queues;
-        let contents =
-            ClusterContents { revision, leases, has_users, locks, reserved, ..ClusterContents::default() };
+        let contents = ClusterContents {
+            revision,
+            leases,
+            has_users,
+            locks,
+            reserved,
+            ..ClusterContents::default()
+        };
         write_expected(&cluster, contents, has_history).await;
         if has_users {
             auth::enable(&cluster.nodes[0].rpc_addr).await;
@@ -330,11 +341,13 @@ pub(super) async fn record(release: &str) {
     }
 }
 
-/// Writes a fixture with the data directory that an import of an etcd snapshot created, and with a backup of it.
+/// Writes a fixture with the data directory that an import of an etcd snapshot created, and with a
+/// backup of it.
 pub(super) async fn record_import() {
     let mut cluster = start_from("repeated", "").await;
     let revision = client_of(&cluster, 0).set("new", "value").await.expect("it takes writes");
-    let contents = ClusterContents { revision, leases: leases(&cluster).await, ..ClusterContents::default() };
+    let contents =
+        ClusterContents { revision, leases: leases(&cluster).await, ..ClusterContents::default() };
     write_expected(&cluster, contents, true).await;
     run(snapshot(&cluster, "save").arg("--endpoints").arg(&cluster.nodes[0].rpc_addr));
     cluster.kill(0);
@@ -363,7 +376,9 @@ fn pack(cluster: &Cluster, release: &str, name: &str) -> Command {
     command
 }
 
-/// Wins an election, and fills a lock's queue with a holder, a key in the layout of etcd's client library, and a waiting call. Returns the name of the lock, the leases in its queue, and the waiting call.
+/// Wins an election, and fills a lock's queue with a holder, a key in the layout of etcd's client
+/// library, and a waiting call. Returns the name of the lock, the leases in its queue, and the
+/// waiting call.
 async fn write_locks(cluster: &Cluster, name: String) -> (String, Vec<i64>, JoinHandle<()>) {
     let client = client_of(cluster, 0);
     let addr = cluster.nodes[0].rpc_addr.clone();

@@ -43,7 +43,8 @@ async fn the_latest_format_waits_until_a_command_or_a_timeout_finalizes_the_upgr
     poll::until("the leader finishes", READY_LIMIT, is_finished).await;
 }
 
-/// A cluster of the previous release may still be in store format 4, because that release keeps older data in that format until its own upgrade is finalized.
+/// A cluster of the previous release may still be in store format 4, because that release keeps
+/// older data in that format until its own upgrade is finalized.
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_be_downgraded() {
@@ -57,7 +58,8 @@ async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_be
 
     let client = cluster.client();
     let addr = cluster.nodes[new].rpc_addr.clone();
-    // Call the new member directly. `mokv` would follow it to the leader, and print the previous release's response.
+    // Call the new member directly. `mokv` would follow it to the leader, and print the previous
+    // release's response.
     let quota = SetQuotaRequest { prefix: "a/".into(), quota_bytes: 1 << 20 };
     let set_quota = async || call::<()>(&addr, "", Method::SetQuota, quota.clone()).await;
     assert_eq!(backup_format(&cluster).await, StoreFormat(4));
@@ -93,10 +95,12 @@ async fn a_client_gets_the_backup_format_that_it_states_or_that_of_etcd() {
         (&[own, stated("2")], Err(())),
         (&[own, stated("new")], Err(())),
     ] {
-        let call = RawGrpcRequest { path: Method::Snapshot.path(), headers, body: grpc::framed(&[]) };
+        let call =
+            RawGrpcRequest { path: Method::Snapshot.path(), headers, body: grpc::framed(&[]) };
         let response = grpc::call(&cluster.nodes[0].rpc_addr, &call).await.expect("it answers");
         let sent = ensure(response.status == Some(0), ()).map(|()| {
-            let len_bytes = u32::from_be_bytes(*response.body[1..].first_chunk().expect("a message"));
+            let len_bytes =
+                u32::from_be_bytes(*response.body[1..].first_chunk().expect("a message"));
             let first = SnapshotResponse::decode(&response.body[5..][..len_bytes as usize]);
             snapshot_format(&first.expect("it decodes").blob)
         });

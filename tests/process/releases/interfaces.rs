@@ -1,6 +1,8 @@
 //! Fails if a released command, flag, variable, JSON field, metric or Helm value is gone.
 //!
-//! `tests/fixtures/releases/interfaces.txt` lists these interfaces for all releases, one per line. Recording a release only adds lines. The tests describe this build with the same functions that record a release, and the result must contain every line of the file.
+//! `tests/fixtures/releases/interfaces.txt` lists these interfaces for all releases, one per line.
+//! Recording a release only adds lines. The tests describe this build with the same functions that
+//! record a release, and the result must contain every line of the file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,7 +26,8 @@ type Lines = BTreeSet<String>;
 #[test]
 fn released_commands_flags_and_variables_exist() {
     let mut gone = gone(&["usage", "variable"], &usage(""));
-    // A flag that has a replacement may be hidden from the help, as long as the parser still accepts it.
+    // A flag that has a replacement may be hidden from the help, as long as the parser still
+    // accepts it.
     gone.retain(|line| !line.strip_prefix("usage ").is_some_and(is_accepted));
     assert_eq!(gone, Lines::new());
     assert!(!is_accepted("get --no-such-flag") && !is_accepted("no-such-command"));

@@ -21,7 +21,8 @@ pub(super) async fn call<M: Message + Default>(
 ) -> Result<M, String> {
     let headers = Vec::from_iter((!token.is_empty()).then_some(("token", token)));
     let body = grpc::framed(&request.encode_to_vec());
-    let response = grpc::call(addr, &RawGrpcRequest { path: method.path(), headers: &headers, body }).await;
+    let response =
+        grpc::call(addr, &RawGrpcRequest { path: method.path(), headers: &headers, body }).await;
     let response = response.map_err(|error| error.to_string())?;
     ensure(response.status == Some(0), response.message)?;
     Ok(M::decode(&response.body[5..]).expect("a response decodes"))

@@ -1,4 +1,5 @@
-//! Adds and lists reserved members: those that were added through the member API and have not started yet.
+//! Adds and lists reserved members: those that were added through the member API and have not
+//! started yet.
 
 use mokv_client::etcdserverpb::cluster_client::ClusterClient;
 use mokv_client::etcdserverpb::{MemberAddRequest, MemberListRequest};

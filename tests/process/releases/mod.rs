@@ -1,6 +1,8 @@
 //! Tests that the data and the interfaces of each release keep working.
 //!
-//! `tests/fixtures/releases/COMMIT/` has the files that the executable of that release wrote, and its responses. [`record`] creates these fixtures once; they never change afterwards. It also adds the release's interfaces to `tests/fixtures/releases/interfaces.txt`.
+//! `tests/fixtures/releases/COMMIT/` has the files that the executable of that release wrote, and
+//! its responses. [`record`] creates these fixtures once; they never change afterwards. It also
+//! adds the release's interfaces to `tests/fixtures/releases/interfaces.txt`.
 
 mod clusters;
 mod contents;
@@ -27,10 +29,12 @@ use mokv_test_support::environment::root;
 /// The first release. It has single keys, without history or backups.
 const FIRST: &str = "45b0ea4";
 
-/// The second release, which has the same version number as the first. It has history, but no leases or users.
+/// The second release, which has the same version number as the first. It has history, but no
+/// leases or users.
 const SECOND: &str = "4694981";
 
-/// The release whose import could write a delete and a put of one key in one revision, and then lost that key.
+/// The release whose import could write a delete and a put of one key in one revision, and then
+/// lost that key.
 const FIRST_IMPORT: &str = "576a86a";
 
 const V0_3: &str = "b2ae629";
@@ -47,7 +51,8 @@ const V0_12: &str = "55c712dc";
 /// The only release with which this build forms a cluster.
 const PREVIOUS: &str = V0_12;
 
-/// The directory of fixtures for formats that are not released yet. They have data, but no interfaces.
+/// The directory of fixtures for formats that are not released yet. They have data, but no
+/// interfaces.
 const UNRELEASED: &str = "unreleased";
 
 #[tokio::test]

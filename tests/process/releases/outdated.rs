@@ -1,6 +1,9 @@
-//! Tests clusters that mix this build with releases older than the previous one. `make upgrade` runs these tests.
+//! Tests clusters that mix this build with releases older than the previous one. `make upgrade`
+//! runs these tests.
 //!
-//! The peer handshake rejects both of the releases tested here because of their store format. The simulator covers an outdated release that passes the handshake and is detected only by its peer info.
+//! The peer handshake rejects both of the releases tested here because of their store format. The
+//! simulator covers an outdated release that passes the handshake and is detected only by its peer
+//! info.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,7 +1,7 @@
 //! Opens each state in which release 0.3.0 can leave a data directory.
 //!
-//! `states.tar.gz` has a folder for each state, with the directories of the servers `a`, `b` and `c`. The key
-//! `kept` has the value `v` in all of them.
+//! `states.tar.gz` has a folder for each state, with the directories of the servers `a`, `b` and
+//! `c`. The key `kept` has the value `v` in all of them.
 
 use std::fs;
 use std::process::Command;
@@ -16,7 +16,8 @@ use super::{V0_3, fixtures, run};
 
 const FORCE: &str = "--force-new-cluster";
 
-/// For each state: its name, its servers, their flags, and what `mokv doctor` reports about the server `a`.
+/// For each state: its name, its servers, their flags, and what `mokv doctor` reports about the
+/// server `a`.
 const STATES: [(&str, &str, &str, &str); 7] = [
     ("restored", "a", "", "restored, and in no cluster yet"),
     ("forced", "a", FORCE, "member of the forced cluster"),

@@ -1,15 +1,22 @@
-//! Tracks the keys that a mirror has delivered to its program, and decides whether a new listing of the cluster may replace that copy.
+//! Tracks the keys that a mirror has delivered to its program, and decides whether a new listing of
+//! the cluster may replace that copy.
 //!
-//! If all members of a cluster lose their disks, it restarts empty at the same address. The copies in its clients may then be the only data that is left, and programs depend on them. So a listing does not replace a copy if it lacks over half of the copy's keys, and the cluster also shows a sign of a rollback:
+//! If all members of a cluster lose their disks, it restarts empty at the same address. The copies
+//! in its clients may then be the only data that is left, and programs depend on them. So a listing
+//! does not replace a copy if it lacks over half of the copy's keys, and the cluster also shows a
+//! sign of a rollback:
 //!
 //! - its revision is lower than the copy's, or
 //! - it lacked one of the keys at the copy's revision, or
-//! - it has compacted that revision, has another id, and has had no revision bump (by which a restore continues
-//!   above all earlier revisions), or
-//! - one of these signs was found earlier. New writes, a compaction, or a restore of the emptied cluster's own backup
-//!   can erase the signs without bringing any key back.
+//! - it has compacted that revision, has another id, and has had no revision bump (by which a
+//!   restore continues above all earlier revisions), or
+//! - one of these signs was found earlier. New writes, a compaction, or a restore of the emptied
+//!   cluster's own backup can erase the signs without bringing any key back.
 //!
-//! Ordinary deletes never count as a rollback, and neither does a restore that bumps the revision. Keys with a lease do not count as missing, because they normally disappear with their owners. The cluster id is used only if the history is compacted, because it is unreliable: a rebuilt etcd keeps its id, and each migration or restore of mökv changes it.
+//! Ordinary deletes never count as a rollback, and neither does a restore that bumps the revision.
+//! Keys with a lease do not count as missing, because they normally disappear with their owners.
+//! The cluster id is used only if the history is compacted, because it is unreliable: a rebuilt
+//! etcd keeps its id, and each migration or restore of mökv changes it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -25,7 +32,9 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
-/// A cluster at this revision or above is assumed to have had its revision bumped by a restore. Every bump of mökv reaches it, and so does the bump that etcd's manual advises. A cluster that restarted empty would need a day at 11,000 writes per second to get there.
+/// A cluster at this revision or above is assumed to have had its revision bumped by a restore.
+/// Every bump of mökv reaches it, and so does the bump that etcd's manual advises. A cluster that
+/// restarted empty would need a day at 11,000 writes per second to get there.
 const MIN_BUMPED_REVISION: u64 = 1_000_000_000;
 
 /// The keys of a mirror's copy at one revision, with a fingerprint instead of each value.
@@ -34,7 +43,8 @@ pub(super) struct KnownKeys {
     pub(super) revision: u64,
     /// The id of the cluster that had these keys, or 0 if it is unknown.
     pub(super) cluster_id: u64,
-    /// The highest revision that the cluster is known to have reached. The watch's task raises it, and a later listing below it shows a rollback.
+    /// The highest revision that the cluster is known to have reached. The watch's task raises it,
+    /// and a later listing below it shows a rollback.
     pub(super) highest_revision: Arc<AtomicI64>,
     /// True once the cluster was found to be rolled back to a state before this copy.
     pub(super) is_rolled_back: bool,
@@ -63,7 +73,8 @@ struct MissingKeyCount {
     total: usize,
 }
 
-/// The copy from before a rollback, for a mirror that keeps following the rolled-back cluster. The deletes of the keys that the cluster has lost are not delivered yet.
+/// The copy from before a rollback, for a mirror that keeps following the rolled-back cluster. The
+/// deletes of the keys that the cluster has lost are not delivered yet.
 #[derive(Debug)]
 pub(super) struct HeldDeletes {
     pub(super) copy: KnownKeys,
@@ -98,7 +109,8 @@ impl KnownKeys {
         };
     }
 
-    /// Returns an [`Error::GoneBack`] if `list` must not replace this copy: it lacks most keys, and the cluster was rolled back. `range` is the range that both cover.
+    /// Returns an [`Error::GoneBack`] if `list` must not replace this copy: it lacks most keys, and
+    /// the cluster was rolled back. `range` is the range that both cover.
     pub(super) async fn check_rollback(
         &mut self,
         list: &KeyListing,
@@ -121,9 +133,11 @@ impl KnownKeys {
         }))
     }
 
-    /// Returns whether the cluster's history, read at this copy's revision, lacks a key of this copy. Returns `None` if that revision is compacted.
+    /// Returns whether the cluster's history, read at this copy's revision, lacks a key of this
+    /// copy. Returns `None` if that revision is compacted.
     ///
-    /// It compares the keys, not only their number, because a cluster that restarted empty may have had as many other keys at that revision.
+    /// It compares the keys, not only their number, because a cluster that restarted empty may have
+    /// had as many other keys at that revision.
     async fn contradicts_history(
         &self,
         client: &Client,
@@ -136,7 +150,8 @@ impl KnownKeys {
         loop {
             match pages.next().await {
                 Ok(Some(page)) => {
-                    found_count += page.iter().filter(|pair| self.keys.contains_key(&pair.key)).count();
+                    found_count +=
+                        page.iter().filter(|pair| self.keys.contains_key(&pair.key)).count();
                 }
                 Ok(None) => return Ok(Some(found_count < self.keys.len())),
                 Err(error) if error.is_compacted() => return Ok(None),
@@ -145,7 +160,8 @@ impl KnownKeys {
         }
     }
 
-    /// Returns true if `list` is from another cluster than this copy, and its revision is too low for a restore by an operator, which would have bumped it.
+    /// Returns true if `list` is from another cluster than this copy, and its revision is too low
+    /// for a restore by an operator, which would have bumped it.
     fn is_replaced_by(&self, list: &KeyListing) -> bool {
         let is_other = self.cluster_id != 0 && self.cluster_id != list.cluster_id;
         is_other && list.revision < MIN_BUMPED_REVISION
@@ -168,8 +184,13 @@ impl KnownKeys {
 }
 
 impl HeldDeletes {
-    /// Moves the keys that `list` lacks out of `known`, so that its `difference` has no deletes for them. If the cluster was rolled back before, they are added to the `earlier` held keys.
-    pub(super) fn begin(known: &mut KnownKeys, list: &KeyListing, earlier: Option<HeldDeletes>) -> HeldDeletes {
+    /// Moves the keys that `list` lacks out of `known`, so that its `difference` has no deletes for
+    /// them. If the cluster was rolled back before, they are added to the `earlier` held keys.
+    pub(super) fn begin(
+        known: &mut KnownKeys,
+        list: &KeyListing,
+        earlier: Option<HeldDeletes>,
+    ) -> HeldDeletes {
         let mut copy = earlier.map_or_else(|| known.clone(), |earlier| earlier.copy);
         copy.keys.extend(known.keys.clone());
         known.keys.retain(|key, _| list.has(key));
@@ -192,7 +213,8 @@ impl HeldDeletes {
         }
     }
 
-    /// Returns true once at least half of the keys are back, so that the held deletes can be delivered.
+    /// Returns true once at least half of the keys are back, so that the held deletes can be
+    /// delivered.
     pub(super) fn should_release(&self) -> bool {
         !self.loss.is_majority()
     }
@@ -203,7 +225,8 @@ impl HeldDeletes {
         missing.map(|key| delete(key, known.revision))
     }
 
-    /// Moves the held keys back into `known`, so that its next `difference` deletes those that are still missing.
+    /// Moves the held keys back into `known`, so that its next `difference` deletes those that are
+    /// still missing.
     pub(super) fn merge_into(self, known: &mut KnownKeys) {
         for (key, version) in self.copy.keys {
             known.keys.entry(key).or_insert(version);
@@ -212,7 +235,8 @@ impl HeldDeletes {
 }
 
 impl KeyFingerprint {
-    /// Hashes the value as well as the revisions, because after a rollback the same revision can have another value.
+    /// Hashes the value as well as the revisions, because after a rollback the same revision can
+    /// have another value.
     fn of(pair: &KeyValue) -> KeyFingerprint {
         let mut hasher = DefaultHasher::new();
         (pair.create_revision, pair.mod_revision, pair.version, pair.lease).hash(&mut hasher);

@@ -1,6 +1,10 @@
 //! Checks that every gap in the reconstructed log can be explained by an indeterminate write.
 //!
-//! A response with revision 5 proves that every earlier revision exists. A *gap* is such a revision whose write is not known. It must belong to an *indeterminate* write: one whose response was lost and whose value no read returned. Such a write fits a gap unless it was invoked after that revision already existed, or a read shows that its key did not change at that revision. Each write can fill only one gap.
+//! A response with revision 5 proves that every earlier revision exists. A *gap* is such a revision
+//! whose write is not known. It must belong to an *indeterminate* write: one whose response was
+//! lost and whose value no read returned. Such a write fits a gap unless it was invoked after that
+//! revision already existed, or a read shows that its key did not change at that revision. Each
+//! write can fill only one gap.
 //!
 //! ```text
 //!   revision    4         5         6         7
@@ -10,22 +14,30 @@
 //!   point 8 ----+            +------------+-- indeterminate: set k3=5    fits the first gap
 //! ```
 //!
-//! This check detects a write that took effect twice, even with the same value: the duplicate occupies a second revision, for which no write is left. Filling all gaps at once is a matching problem in a bipartite graph, which is solved with augmenting paths (Kuhn 1955).
+//! This check detects a write that took effect twice, even with the same value: the duplicate
+//! occupies a second revision, for which no write is left. Filling all gaps at once is a matching
+//! problem in a bipartite graph, which is solved with augmenting paths (Kuhn 1955).
 
 use std::collections::BTreeMap;
 
-use crate::history::{ClientCall, ClientHistory, WorkloadKey, CallResult};
+use crate::history::{CallResult, ClientCall, ClientHistory, WorkloadKey};
 use mokv::types::Revision;
 
 use super::log::{WriteLog, effect};
 use super::revisions::LinearizationPoints;
 use super::{AnomalyKind, HistoryAnomaly};
 
-/// Upper limit for the number of gaps times the number of indeterminate writes. Above it, the check is skipped because it would take too long. A run in which a tenth of 5,000 writes are indeterminate stays below this limit.
+/// Upper limit for the number of gaps times the number of indeterminate writes. Above it, the check
+/// is skipped because it would take too long. A run in which a tenth of 5,000 writes are
+/// indeterminate stays below this limit.
 const MAX_PAIRS: usize = 1_000_000;
 
 /// Checks that each gap can be assigned its own indeterminate write.
-pub(super) fn check(history: &ClientHistory, log: &WriteLog, points: &LinearizationPoints) -> Result<(), HistoryAnomaly> {
+pub(super) fn check(
+    history: &ClientHistory,
+    log: &WriteLog,
+    points: &LinearizationPoints,
+) -> Result<(), HistoryAnomaly> {
     let gaps: Vec<_> = log.gaps().collect();
     let indeterminate = indeterminate_writes(history, log, points);
     let indeterminate_count = indeterminate.values().map(Vec::len).sum();
@@ -34,8 +46,9 @@ pub(super) fn check(history: &ClientHistory, log: &WriteLog, points: &Linearizat
     }
 
     let observed = LastObserved::of(history, log, points, &indeterminate);
-    let fitting =
-        gaps.iter().map(|gap| fitting_writes(*gap, *gap < history.upgraded_at, &indeterminate, log, &observed));
+    let fitting = gaps.iter().map(|gap| {
+        fitting_writes(*gap, *gap < history.upgraded_at, &indeterminate, log, &observed)
+    });
     let mut matching = GapMatching::new(fitting.collect(), indeterminate_count);
 
     for (at, gap) in gaps.iter().enumerate() {
@@ -61,14 +74,20 @@ type IndeterminateWrites = BTreeMap<Option<WorkloadKey>, Vec<IndeterminateWrite>
 struct IndeterminateWrite {
     /// The index of this write among all indeterminate writes.
     number: usize,
-    /// The highest revision that was known to exist when the write was invoked. The write can only have a higher one.
+    /// The highest revision that was known to exist when the write was invoked. The write can only
+    /// have a higher one.
     floor: Revision,
     invoked_us: u64,
     is_delete: bool,
 }
 
-/// Returns the indeterminate writes of each key in invocation order, which also sorts them by `floor`.
-fn indeterminate_writes(history: &ClientHistory, log: &WriteLog, points: &LinearizationPoints) -> IndeterminateWrites {
+/// Returns the indeterminate writes of each key in invocation order, which also sorts them by
+/// `floor`.
+fn indeterminate_writes(
+    history: &ClientHistory,
+    log: &WriteLog,
+    points: &LinearizationPoints,
+) -> IndeterminateWrites {
     let mut indeterminate = IndeterminateWrites::new();
     let mut number = 0;
     for (id, operation) in history.operations.iter().enumerate() {
@@ -87,7 +106,8 @@ fn indeterminate_writes(history: &ClientHistory, log: &WriteLog, points: &Linear
 
 /// Returns the numbers of the indeterminate writes that could have the revision `gap`.
 ///
-/// `every_delete_has_revision` is true for gaps before the format upgrade, where even a delete of a missing key consumed a revision.
+/// `every_delete_has_revision` is true for gaps before the format upgrade, where even a delete of a
+/// missing key consumed a revision.
 fn fitting_writes(
     gap: Revision,
     every_delete_has_revision: bool,
@@ -104,12 +124,15 @@ fn fitting_writes(
         };
 
         let before = (*key, log.last_write(*key, gap).unwrap_or_default());
-        let is_observed_after_gap = |until: &BTreeMap<_, _>| until.get(&before).is_some_and(|at| *at >= gap);
+        let is_observed_after_gap =
+            |until: &BTreeMap<_, _>| until.get(&before).is_some_and(|at| *at >= gap);
         let has_value = is_observed_after_gap(&observed.present);
         let is_absent = is_observed_after_gap(&observed.absent);
 
-        // A delete consumes a revision only if the key exists, which requires that the last known write of the key was a set, or that an indeterminate set came before.
-        let is_indeterminate_set = |write: &IndeterminateWrite| !write.is_delete && write.floor < gap;
+        // A delete consumes a revision only if the key exists, which requires that the last known
+        // write of the key was a set, or that an indeterminate set came before.
+        let is_indeterminate_set =
+            |write: &IndeterminateWrite| !write.is_delete && write.floor < gap;
         let may_exist = log.is_set_before(*key, gap) || writes.iter().any(is_indeterminate_set);
         let free = invoked_before.filter(|write| match write.is_delete {
             true => !has_value && (every_delete_has_revision || may_exist && !is_absent),
@@ -120,17 +143,25 @@ fn fitting_writes(
     fitting
 }
 
-/// Records how long each known write stayed visible: maps its key and revision to the latest linearization point at which a read still observed its effect. No other write of that key can lie in between. Revision 0 stands for the initial, empty map.
+/// Records how long each known write stayed visible: maps its key and revision to the latest
+/// linearization point at which a read still observed its effect. No other write of that key can
+/// lie in between. Revision 0 stands for the initial, empty map.
 #[derive(Default)]
 struct LastObserved {
     /// The last point at which a read returned the value of a `Set`.
     present: BTreeMap<(WorkloadKey, Revision), Revision>,
-    /// The last point at which a read found the key missing after a delete, or since the start. Reads that another delete could explain are left out.
+    /// The last point at which a read found the key missing after a delete, or since the start.
+    /// Reads that another delete could explain are left out.
     absent: BTreeMap<(WorkloadKey, Revision), Revision>,
 }
 
 impl LastObserved {
-    fn of(history: &ClientHistory, log: &WriteLog, points: &LinearizationPoints, indeterminate: &IndeterminateWrites) -> LastObserved {
+    fn of(
+        history: &ClientHistory,
+        log: &WriteLog,
+        points: &LinearizationPoints,
+        indeterminate: &IndeterminateWrites,
+    ) -> LastObserved {
         let mut observed = LastObserved::default();
         let ceilings = PointUpperBounds::of(history, log);
         for (id, operation) in history.operations.iter().enumerate() {
@@ -142,11 +173,15 @@ impl LastObserved {
             let mut observe = |key: WorkloadKey, found: Option<Revision>| match found {
                 Some(set) => extend_observation(&mut observed.present, (key, set), point),
                 None => {
-                    let by_indeterminate_delete = indeterminate.get(&Some(key)).is_some_and(|writes| {
-                        writes.iter().any(|write| write.is_delete && write.invoked_us <= completed_us)
-                    });
+                    let by_indeterminate_delete =
+                        indeterminate.get(&Some(key)).is_some_and(|writes| {
+                            writes
+                                .iter()
+                                .any(|write| write.is_delete && write.invoked_us <= completed_us)
+                        });
                     let next = log.next_write(key, point);
-                    let by_later_write = next.is_some_and(|next| next < ceilings.for_completion(completed_us));
+                    let by_later_write =
+                        next.is_some_and(|next| next < ceilings.for_completion(completed_us));
                     if !by_indeterminate_delete && !by_later_write {
                         let since = log.last_write(key, Revision(point.0 + 1)).unwrap_or_default();
                         extend_observation(&mut observed.absent, (key, since), point);
@@ -156,7 +191,9 @@ impl LastObserved {
 
             if let CallResult::Listed(listed) = answer {
                 log.keys().for_each(|key| observe(key, listed.get(&key).map(|(_, set)| *set)));
-            } else if let (ClientCall::Get { key }, CallResult::Read(found)) = (&operation.call, answer) {
+            } else if let (ClientCall::Get { key }, CallResult::Read(found)) =
+                (&operation.call, answer)
+            {
                 observe(*key, found.map(|(_, set)| set));
             }
         }
@@ -165,14 +202,20 @@ impl LastObserved {
 }
 
 /// Records that the effect of `write` was still visible at `point`.
-fn extend_observation(until: &mut BTreeMap<(WorkloadKey, Revision), Revision>, write: (WorkloadKey, Revision), point: Revision) {
+fn extend_observation(
+    until: &mut BTreeMap<(WorkloadKey, Revision), Revision>,
+    write: (WorkloadKey, Revision),
+    point: Revision,
+) {
     let until = until.entry(write).or_insert(point);
     *until = point.max(*until);
 }
 
-/// Upper bounds for linearization points: an operation must take effect before every write that was invoked after the operation completed.
+/// Upper bounds for linearization points: an operation must take effect before every write that was
+/// invoked after the operation completed.
 struct PointUpperBounds {
-    /// One element for each write with a known revision, sorted by time: its invocation time, and the lowest revision among all writes invoked at that time or later.
+    /// One element for each write with a known revision, sorted by time: its invocation time, and
+    /// the lowest revision among all writes invoked at that time or later.
     least_from: Vec<(u64, Revision)>,
 }
 
@@ -194,9 +237,15 @@ impl PointUpperBounds {
     }
 }
 
-/// Returns the operation with the earliest linearization point at or after `gap`. That operation proves that the revision exists.
-fn first_at_or_after(history: &ClientHistory, points: &LinearizationPoints, gap: Revision) -> Option<usize> {
-    let candidates = (0..history.operations.len()).filter_map(|id| Some((points.earliest[id]?, id)));
+/// Returns the operation with the earliest linearization point at or after `gap`. That operation
+/// proves that the revision exists.
+fn first_at_or_after(
+    history: &ClientHistory,
+    points: &LinearizationPoints,
+    gap: Revision,
+) -> Option<usize> {
+    let candidates =
+        (0..history.operations.len()).filter_map(|id| Some((points.earliest[id]?, id)));
     candidates.filter(|(point, _)| *point >= gap).min().map(|(_, id)| id)
 }
 
@@ -216,9 +265,11 @@ impl GapMatching {
         GapMatching { fitting, filled: vec![None; writes], filler }
     }
 
-    /// Assigns a write to `gap`, and reassigns the writes of other gaps if necessary. Returns false if no assignment exists.
+    /// Assigns a write to `gap`, and reassigns the writes of other gaps if necessary. Returns false
+    /// if no assignment exists.
     fn fill(&mut self, gap: usize) -> bool {
-        // Breadth-first search for an augmenting path. Maps each visited write to the gap that it would move to.
+        // Breadth-first search for an augmenting path. Maps each visited write to the gap that it
+        // would move to.
         let mut would_fill: BTreeMap<usize, usize> = BTreeMap::new();
         let mut waiting = vec![gap];
         let mut next = 0;
@@ -241,7 +292,9 @@ impl GapMatching {
         false
     }
 
-    /// Applies the augmenting path that ends in the unassigned `write`. Each write on the path moves to its gap in `would_fill`, which frees the previous write of that gap for the next move.
+    /// Applies the augmenting path that ends in the unassigned `write`. Each write on the path
+    /// moves to its gap in `would_fill`, which frees the previous write of that gap for the next
+    /// move.
     fn reassign(&mut self, mut write: usize, would_fill: &BTreeMap<usize, usize>) {
         loop {
             let gap = would_fill[&write];

@@ -1,4 +1,5 @@
-//! Checks that each `List` operation returned a consistent snapshot: the whole map as it was at a single linearization point.
+//! Checks that each `List` operation returned a consistent snapshot: the whole map as it was at a
+//! single linearization point.
 //!
 //! ```text
 //!   point     1    2    3    4    5    6
@@ -9,7 +10,8 @@
 //!                  only point 2 fits all three keys
 //! ```
 //!
-//! Each key can only raise the lower bound for the point. So the check iterates over the keys until none raises the bound, which yields the earliest point that fits all keys.
+//! Each key can only raise the lower bound for the point. So the check iterates over the keys until
+//! none raises the bound, which yields the earliest point that fits all keys.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,9 @@ use mokv::types::Revision;
 
 use super::log::WriteLog;
 
-/// Returns the earliest linearization point, at or after `floor`, at which the map may have equalled `listed`. If there is no such point, the error is a key whose listed state conflicts with that of the other keys.
+/// Returns the earliest linearization point, at or after `floor`, at which the map may have
+/// equalled `listed`. If there is no such point, the error is a key whose listed state conflicts
+/// with that of the other keys.
 pub(super) fn earliest_point(
     log: &WriteLog,
     listed: &BTreeMap<WorkloadKey, (WorkloadValue, Revision)>,

@@ -1,4 +1,5 @@
-//! Reconstructs the order of writes from the responses in a history: which write has which revision.
+//! Reconstructs the order of writes from the responses in a history: which write has which
+//! revision.
 //!
 //! ```text
 //!   revision     1          2          3          4          5          6 ..
@@ -10,11 +11,17 @@
 //!                         response was lost
 //! ```
 //!
-//! The revision of a write is known from its own response. If that was lost, any read that returned the written value gives the revision, because each value is written only once. Every revision belongs to a client's write, except revision 1, which is the empty store. A *gap* is a revision whose write got no response and was not observed by any read. More such writes may follow the last known revision.
+//! The revision of a write is known from its own response. If that was lost, any read that returned
+//! the written value gives the revision, because each value is written only once. Every revision
+//! belongs to a client's write, except revision 1, which is the empty store. A *gap* is a revision
+//! whose write got no response and was not observed by any read. More such writes may follow the
+//! last known revision.
 
 use std::collections::BTreeMap;
 
-use crate::history::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
+use crate::history::{
+    CallResult, ClientCall, ClientHistory, ClientOperation, WorkloadKey, WorkloadValue,
+};
 use mokv::types::Revision;
 
 use super::{AnomalyKind, HistoryAnomaly};
@@ -22,7 +29,8 @@ use super::{AnomalyKind, HistoryAnomaly};
 /// The order of writes, as far as the responses in a history reveal it.
 #[derive(Debug)]
 pub(super) struct WriteLog {
-    /// The operation that wrote each revision, indexed by revision. `None` for revision 0 and for gaps. The log never ends in a gap.
+    /// The operation that wrote each revision, indexed by revision. `None` for revision 0 and for
+    /// gaps. The log never ends in a gap.
     writes: Vec<Option<usize>>,
     /// The revision of each operation, if it is a write that is known to have taken effect.
     revisions: Vec<Option<Revision>>,
@@ -33,9 +41,11 @@ pub(super) struct WriteLog {
 /// The known writes of one key.
 #[derive(Debug, Default)]
 struct KeyLog {
-    /// The writes whose revisions are known, in revision order, each with the key's value afterwards.
+    /// The writes whose revisions are known, in revision order, each with the key's value
+    /// afterwards.
     writes: Vec<(Revision, Option<WorkloadValue>)>,
-    /// The invocation time of the first indeterminate delete: one that may or may not have taken effect.
+    /// The invocation time of the first indeterminate delete: one that may or may not have taken
+    /// effect.
     unknown_delete_us: Option<u64>,
 }
 
@@ -52,7 +62,8 @@ struct ObservedValue {
 }
 
 impl WriteLog {
-    /// Reconstructs the log of `history`. Fails if a read returned a value that no write explains, or if the reported revisions contradict each other.
+    /// Reconstructs the log of `history`. Fails if a read returned a value that no write explains,
+    /// or if the reported revisions contradict each other.
     pub(super) fn of(history: &ClientHistory) -> Result<WriteLog, HistoryAnomaly> {
         let writers = writers(history);
         let mut revisions = vec![None; history.operations.len()];
@@ -114,7 +125,8 @@ impl WriteLog {
         self.keys.keys().copied()
     }
 
-    /// Returns the revisions, up to the last known one, whose writes are unknown. Revision 1 is the empty store and needs no write.
+    /// Returns the revisions, up to the last known one, whose writes are unknown. Revision 1 is the
+    /// empty store and needs no write.
     pub(super) fn gaps(&self) -> impl Iterator<Item = Revision> {
         let numbered = (0..).zip(&self.writes).skip(2);
         numbered.filter(|(_, write)| write.is_none()).map(|(revision, _)| Revision(revision))
@@ -141,9 +153,12 @@ impl WriteLog {
         writes[..next].last().is_some_and(|(_, after)| after.is_some())
     }
 
-    /// Returns the earliest linearization point, at or after `floor`, at which a read of `key` could have returned `found`, or `None` if there is no such point.
+    /// Returns the earliest linearization point, at or after `floor`, at which a read of `key`
+    /// could have returned `found`, or `None` if there is no such point.
     ///
-    /// A point is identified by the last revision before it. `found` is the revision of the returned value, or `None` if the key was missing. `completed_us` is the time at which the read completed.
+    /// A point is identified by the last revision before it. `found` is the revision of the
+    /// returned value, or `None` if the key was missing. `completed_us` is the time at which the
+    /// read completed.
     pub(super) fn earliest_point(
         &self,
         key: WorkloadKey,
@@ -161,7 +176,8 @@ impl WriteLog {
         }
     }
 
-    /// Returns the earliest linearization point, at or after `floor`, at which `key` may have been missing: after a known delete, or in a gap that an indeterminate delete could fill.
+    /// Returns the earliest linearization point, at or after `floor`, at which `key` may have been
+    /// missing: after a known delete, or in a gap that an indeterminate delete could fill.
     fn first_point_without(
         &self,
         key: WorkloadKey,
@@ -202,7 +218,11 @@ pub(super) fn effect(call: &ClientCall) -> Option<(WorkloadKey, Option<WorkloadV
     match call {
         ClientCall::Set { key, value } => Some((*key, Some(*value))),
         ClientCall::Delete { key } => Some((*key, None)),
-        ClientCall::Get { .. } | ClientCall::StaleGet { .. } | ClientCall::List | ClientCall::Txn | ClientCall::Range => None,
+        ClientCall::Get { .. }
+        | ClientCall::StaleGet { .. }
+        | ClientCall::List
+        | ClientCall::Txn
+        | ClientCall::Range => None,
     }
 }
 
@@ -244,18 +264,27 @@ fn values_read(operation: &ClientOperation) -> Vec<(WorkloadKey, WorkloadValue, 
             let entries = entries.iter();
             entries.map(|(key, (value, revision))| (*key, *value, *revision)).collect()
         }
-        Some((_, CallResult::Read(None) | CallResult::Written(_) | CallResult::NotDone | CallResult::Unknown))
+        Some((
+            _,
+            CallResult::Read(None)
+            | CallResult::Written(_)
+            | CallResult::NotDone
+            | CallResult::Unknown,
+        ))
         | None => Vec::new(),
     }
 }
 
 /// Returns an operation that read `value`.
 fn first_reader(history: &ClientHistory, value: WorkloadValue) -> Option<usize> {
-    observed_values(history).find(|observed| observed.value == value).map(|observed| observed.reader)
+    observed_values(history)
+        .find(|observed| observed.value == value)
+        .map(|observed| observed.reader)
 }
 
 impl ObservedValue {
-    /// Returns the `Set` that wrote this value. Fails if there is none, or if the read cannot have observed that `Set`.
+    /// Returns the `Set` that wrote this value. Fails if there is none, or if the read cannot have
+    /// observed that `Set`.
     fn writer(
         &self,
         history: &ClientHistory,
@@ -301,7 +330,12 @@ fn by_revision(
         writes.resize(writes.len().max(at + 1), None);
         if let Some(other) = writes[at].replace(id) {
             let what = format!("two writes have revision {revision}");
-            return Err(HistoryAnomaly::new(AnomalyKind::Numbering, what, history, vec![other, id]));
+            return Err(HistoryAnomaly::new(
+                AnomalyKind::Numbering,
+                what,
+                history,
+                vec![other, id],
+            ));
         }
     }
     Ok(writes)

@@ -1,6 +1,10 @@
 //! Checks that a history is linearizable.
 //!
-//! A history is linearizable if every operation appears to take effect atomically at one instant between its invocation and its completion, its *linearization point* (Herlihy and Wing, "Linearizability", 1990). Deciding this is NP-complete in general (Gibbons and Korach 1997). But mökv returns more than a plain register does: the revision of each write, which is its position in the log, and the revision of each value that a read returns. Two independent checks use this:
+//! A history is linearizable if every operation appears to take effect atomically at one instant
+//! between its invocation and its completion, its *linearization point* (Herlihy and Wing,
+//! "Linearizability", 1990). Deciding this is NP-complete in general (Gibbons and Korach 1997). But
+//! mökv returns more than a plain register does: the revision of each write, which is its position
+//! in the log, and the revision of each value that a read returns. Two independent checks use this:
 //!
 //! ```text
 //!  history ──> log        assigns revisions to writes, from responses and reads      log.rs
@@ -15,9 +19,16 @@
 //!                          operations that explains the values? Wing & Gong's search register.rs
 //! ```
 //!
-//! A stale read has no position in either order. Like every read, it must return a value together with the revision of its write, and that write must neither have failed nor have been invoked later. A write that a stale read observed is committed, so later operations must see it.
+//! A stale read has no position in either order. Like every read, it must return a value together
+//! with the revision of its write, and that write must neither have failed nor have been invoked
+//! later. A write that a stale read observed is committed, so later operations must see it.
 //!
-//! The checker has no false positives: every violation is a bug. The first check is complete if no write is *indeterminate* (has an unknown outcome). With such writes, the search decides for each key whether indeterminate deletes can explain missing values, and `gaps` decides whether each revision has a write. The checker does not notice if both explanations, or several keys of a list, need the same indeterminate write. For this reason it accepts about 40 of the 30,000 histories that were corrupted for the tests.
+//! The checker has no false positives: every violation is a bug. The first check is complete if no
+//! write is *indeterminate* (has an unknown outcome). With such writes, the search decides for each
+//! key whether indeterminate deletes can explain missing values, and `gaps` decides whether each
+//! revision has a write. The checker does not notice if both explanations, or several keys of a
+//! list, need the same indeterminate write. For this reason it accepts about 40 of the 30,000
+//! histories that were corrupted for the tests.
 
 mod gaps;
 mod list;
@@ -31,13 +42,14 @@ mod testing;
 
 use std::fmt;
 
-use super::history::{ClientHistory, WorkloadKey, ClientOperation};
+use super::history::{ClientHistory, ClientOperation, WorkloadKey};
 
 use self::log::WriteLog;
 use self::projection::RegisterHistory;
 use self::register::SearchOutcome;
 
-/// Keys with more operations than this skip the register search and are checked by revisions only. That check is weaker: it accepts any missing value that an indeterminate delete could explain.
+/// Keys with more operations than this skip the register search and are checked by revisions only.
+/// That check is weaker: it accepts any missing value that an indeterminate delete could explain.
 const MAX_SEARCHED_STEPS: usize = 10_000;
 
 /// The reason why a history is not linearizable, or could not be decided.
@@ -56,11 +68,14 @@ pub struct HistoryAnomaly {
 pub enum AnomalyKind {
     /// A read returned a value that no write can have stored under that key.
     Phantom,
-    /// The revisions of the writes are duplicated or inconsistent, or skip a number that no write explains.
+    /// The revisions of the writes are duplicated or inconsistent, or skip a number that no write
+    /// explains.
     Numbering,
-    /// An operation missed a write that completed before its invocation, or observed one that was invoked after its completion.
+    /// An operation missed a write that completed before its invocation, or observed one that was
+    /// invoked after its completion.
     RealTime,
-    /// A `List` is not a consistent snapshot: it does not match the map at any single point in time.
+    /// A `List` is not a consistent snapshot: it does not match the map at any single point in
+    /// time.
     List,
     /// No order of the operations on this key explains the values that were read.
     Register(WorkloadKey),
@@ -88,7 +103,9 @@ pub fn check(history: &ClientHistory) -> Result<(), HistoryAnomaly> {
         }
         match register::search(&projection, register::MAX_CONFIGURATIONS) {
             SearchOutcome::Linearizable => {}
-            SearchOutcome::NotLinearizable { .. } => return Err(shrink::explain(history, projection)),
+            SearchOutcome::NotLinearizable { .. } => {
+                return Err(shrink::explain(history, projection));
+            }
             SearchOutcome::GaveUp => {
                 undecided.get_or_insert_with(|| undecided_anomaly(projection.key));
             }
@@ -105,7 +122,12 @@ fn undecided_anomaly(key: WorkloadKey) -> HistoryAnomaly {
 
 impl HistoryAnomaly {
     /// Creates a violation that lists the operations of `history` with the indexes `ids`.
-    fn new(kind: AnomalyKind, explanation: String, history: &ClientHistory, mut ids: Vec<usize>) -> HistoryAnomaly {
+    fn new(
+        kind: AnomalyKind,
+        explanation: String,
+        history: &ClientHistory,
+        mut ids: Vec<usize>,
+    ) -> HistoryAnomaly {
         ids.sort_unstable();
         ids.dedup();
         let operations = ids.into_iter().map(|id| history.operations[id].clone()).collect();

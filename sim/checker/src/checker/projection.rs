@@ -1,4 +1,5 @@
-//! Projects a history onto a single key, as input for the register search. Linearizability is a local property, so each key can be searched alone (Herlihy and Wing 1990, §3.1; Lowe 2017).
+//! Projects a history onto a single key, as input for the register search. Linearizability is a
+//! local property, so each key can be searched alone (Herlihy and Wing 1990, §3.1; Lowe 2017).
 //!
 //! ```text
 //!   operation              input of the search
@@ -11,11 +12,17 @@
 //!   indeterminate delete   one of a pool of deletes, each usable once after its invocation
 //! ```
 //!
-//! The last two rows keep the search small. A textbook search lets each indeterminate write complete at infinity, with the same result. A set that no read observed can be left out, because no read came between it and the next write. A set that a read observed took effect before that read completed. An indeterminate delete is needed only just before a read that finds the key missing. Such deletes never complete, so all that have been invoked by then are interchangeable.
+//! The last two rows keep the search small. A textbook search lets each indeterminate write
+//! complete at infinity, with the same result. A set that no read observed can be left out, because
+//! no read came between it and the next write. A set that a read observed took effect before that
+//! read completed. An indeterminate delete is needed only just before a read that finds the key
+//! missing. Such deletes never complete, so all that have been invoked by then are interchangeable.
 
 use std::collections::BTreeMap;
 
-use crate::history::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
+use crate::history::{
+    CallResult, ClientCall, ClientHistory, ClientOperation, WorkloadKey, WorkloadValue,
+};
 use mokv::types::Revision;
 
 use super::log::{WriteLog, effect};
@@ -27,7 +34,8 @@ pub(super) struct RegisterHistory {
     pub(super) key: WorkloadKey,
     /// The operations that must be ordered.
     pub(super) steps: Vec<RegisterStep>,
-    /// The invocation times of the indeterminate deletes, which may or may not take effect, in ascending order.
+    /// The invocation times of the indeterminate deletes, which may or may not take effect, in
+    /// ascending order.
     pub(super) unknown_deletes_us: Vec<u64>,
 }
 
@@ -51,7 +59,8 @@ pub(super) enum RegisterEffect {
     Write {
         /// The value afterwards; `None` after a delete.
         after: Option<WorkloadValue>,
-        /// The revision of the write. The search tries writes in revision order to save time; its result does not depend on that order.
+        /// The revision of the write. The search tries writes in revision order to save time; its
+        /// result does not depend on that order.
         revision: Revision,
     },
     /// A read that returned this value.
@@ -61,14 +70,16 @@ pub(super) enum RegisterEffect {
 impl RegisterHistory {
     /// Returns one projection for each key that was written.
     pub(super) fn of_all_keys(history: &ClientHistory, log: &WriteLog) -> Vec<RegisterHistory> {
-        let empty = |key| RegisterHistory { key, steps: Vec::new(), unknown_deletes_us: Vec::new() };
+        let empty =
+            |key| RegisterHistory { key, steps: Vec::new(), unknown_deletes_us: Vec::new() };
         let mut projections: BTreeMap<WorkloadKey, RegisterHistory> =
             log.keys().map(|key| (key, empty(key))).collect();
         let first_read_us = first_read_times_us(history);
 
         for (id, operation) in history.operations.iter().enumerate() {
             let invoked_us = operation.invoked_us;
-            let value_of = |found: Option<&(WorkloadValue, Revision)>| found.map(|(value, _)| *value);
+            let value_of =
+                |found: Option<&(WorkloadValue, Revision)>| found.map(|(value, _)| *value);
             if let ClientCall::Get { key } | ClientCall::Delete { key } = operation.call
                 && let Some((completed_us, CallResult::Read(found))) = operation.completion()
             {
@@ -77,10 +88,11 @@ impl RegisterHistory {
                 }
             } else if let Some((key, after)) = effect(&operation.call) {
                 let projection = projections.get_mut(&key);
-                projection
-                    .into_iter()
-                    .for_each(|projection| projection.add_write(id, operation, after, log, &first_read_us));
-            } else if let Some((completed_us, CallResult::Listed(listed))) = operation.completion() {
+                projection.into_iter().for_each(|projection| {
+                    projection.add_write(id, operation, after, log, &first_read_us)
+                });
+            } else if let Some((completed_us, CallResult::Listed(listed))) = operation.completion()
+            {
                 for (key, projection) in &mut projections {
                     projection.add_read(id, invoked_us, completed_us, value_of(listed.get(key)));
                 }
@@ -114,13 +126,26 @@ impl RegisterHistory {
         }
     }
 
-    fn add_read(&mut self, id: usize, invoked_us: u64, completed_us: u64, found: Option<WorkloadValue>) {
-        self.steps.push(RegisterStep { id, effect: RegisterEffect::Read(found), invoked_us, completed_us });
+    fn add_read(
+        &mut self,
+        id: usize,
+        invoked_us: u64,
+        completed_us: u64,
+        found: Option<WorkloadValue>,
+    ) {
+        self.steps.push(RegisterStep {
+            id,
+            effect: RegisterEffect::Read(found),
+            invoked_us,
+            completed_us,
+        });
     }
 
-    /// Returns a projection with only the steps whose index satisfies `kept`, plus the writes that the kept reads observed.
+    /// Returns a projection with only the steps whose index satisfies `kept`, plus the writes that
+    /// the kept reads observed.
     ///
-    /// If the result is not linearizable, then neither is the whole projection: removing a read, or a write that no read observed, leaves every valid order valid.
+    /// If the result is not linearizable, then neither is the whole projection: removing a read, or
+    /// a write that no read observed, leaves every valid order valid.
     pub(super) fn reduced_to(&self, kept: impl Fn(usize) -> bool) -> RegisterHistory {
         let steps = self.steps.iter().enumerate();
         let reads = steps.clone().filter_map(|(at, step)| match step.effect {
@@ -158,7 +183,13 @@ fn first_read_times_us(history: &ClientHistory) -> BTreeMap<WorkloadValue, u64> 
             Some((at_us, CallResult::Listed(listed))) => {
                 listed.values().for_each(|(value, _)| note(*value, at_us));
             }
-            Some((_, CallResult::Read(_) | CallResult::Written(_) | CallResult::NotDone | CallResult::Unknown))
+            Some((
+                _,
+                CallResult::Read(_)
+                | CallResult::Written(_)
+                | CallResult::NotDone
+                | CallResult::Unknown,
+            ))
             | None => {}
         }
     }

@@ -1,6 +1,10 @@
-//! Searches for a linearization of one register's operations, using Wing & Gong's algorithm with Lowe's improvements.
+//! Searches for a linearization of one register's operations, using Wing & Gong's algorithm with
+//! Lowe's improvements.
 //!
-//! Invocations and completions form a doubly linked list in time order. Any step that is invoked before the first completion in the list may take effect next. The search *lifts* that step, which removes its invocation and completion from the list, and continues. An empty list means that a linearization was found. If no step fits, the search backtracks.
+//! Invocations and completions form a doubly linked list in time order. Any step that is invoked
+//! before the first completion in the list may take effect next. The search *lifts* that step,
+//! which removes its invocation and completion from the list, and continues. An empty list means
+//! that a linearization was found. If no step fits, the search backtracks.
 //!
 //! ```text
 //!   list     invoke a   invoke b   complete b   invoke c   complete a   complete c
@@ -9,10 +13,14 @@
 //!   choose b:  invoke a   invoke c   complete a   complete c     the frontier moves to complete a
 //! ```
 //!
-//! - No configuration is searched twice (Lowe 2017). A configuration consists of the frontier, the ordered steps that complete after it, and the register's value.
-//! - No value is written twice. So the search never overwrites a value that still has unordered reads, and it orders a matching read immediately.
-//! - Writes are tried in revision order, so that a linearizable history needs hardly any backtracking. The result is the same in any order.
-//! - Each indeterminate delete can explain one read of a missing key (`projection.rs`). An order that uses up fewer of these deletes is preferred.
+//! - No configuration is searched twice (Lowe 2017). A configuration consists of the frontier, the
+//!   ordered steps that complete after it, and the register's value.
+//! - No value is written twice. So the search never overwrites a value that still has unordered
+//!   reads, and it orders a matching read immediately.
+//! - Writes are tried in revision order, so that a linearizable history needs hardly any
+//!   backtracking. The result is the same in any order.
+//! - Each indeterminate delete can explain one read of a missing key (`projection.rs`). An order
+//!   that uses up fewer of these deletes is preferred.
 //!
 //! Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for
 //! linearizability" (2017); Horn and Kroening, "Faster linearizability checking" (2015), on lists.
@@ -41,7 +49,8 @@ pub(super) enum SearchOutcome {
     GaveUp,
 }
 
-/// Searches for a linearization of one key's steps. Gives up after storing `max_configurations` configurations.
+/// Searches for a linearization of one key's steps. Gives up after storing `max_configurations`
+/// configurations.
 pub(super) fn search(projection: &RegisterHistory, max_configurations: usize) -> SearchOutcome {
     RegisterSearch::new(projection).run(max_configurations)
 }
@@ -55,7 +64,8 @@ enum StepEvent {
 
 struct RegisterSearch<'a> {
     projection: &'a RegisterHistory,
-    /// All invocations and completions in time order. At equal times invocations come first, because the operations may have overlapped.
+    /// All invocations and completions in time order. At equal times invocations come first,
+    /// because the operations may have overlapped.
     entries: Vec<StepEvent>,
     /// The indexes of the `entries` whose steps are not ordered yet.
     list: DancingLinks,
@@ -63,17 +73,20 @@ struct RegisterSearch<'a> {
     entry_indexes: Vec<(usize, usize)>,
     /// For every step, the range of `open` that belongs to it.
     open_ranges: Vec<Range<usize>>,
-    /// For every step, the other steps that were in flight when it completed. The lists are concatenated; `open_ranges` has their bounds.
+    /// For every step, the other steps that were in flight when it completed. The lists are
+    /// concatenated; `open_ranges` has their bounds.
     open: Vec<usize>,
     /// For every value, the number of its reads that are not ordered yet.
     unordered_reads: BTreeMap<WorkloadValue, usize>,
-    /// The configurations that were already searched, each with the lowest number of indeterminate deletes that was used to reach it.
+    /// The configurations that were already searched, each with the lowest number of indeterminate
+    /// deletes that was used to reach it.
     seen: BTreeMap<SearchConfiguration, usize>,
     /// The index in `entries` of the latest completion that the search has reached.
     farthest: usize,
 }
 
-/// The memoization key of the search. Together with the number of indeterminate deletes used, it determines whether the remaining steps can be ordered.
+/// The memoization key of the search. Together with the number of indeterminate deletes used, it
+/// determines whether the remaining steps can be ordered.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SearchConfiguration {
     /// The index of the first completion whose step is not ordered yet.
@@ -92,7 +105,8 @@ struct RegisterState {
 
 /// A backtracking point: one position in the order that the search is trying.
 struct ChoicePoint {
-    /// The steps that were ordered at this position: the chosen step, and the reads that matched afterwards. Backtracking puts them back into the list.
+    /// The steps that were ordered at this position: the chosen step, and the reads that matched
+    /// afterwards. Backtracking puts them back into the list.
     lifted: Vec<usize>,
     /// The state of the register after the `lifted` steps.
     state: RegisterState,
@@ -138,11 +152,23 @@ impl<'a> RegisterSearch<'a> {
 
         let list = DancingLinks::of(entries.len());
         let seen = BTreeMap::new();
-        RegisterSearch { projection, entries, list, entry_indexes, open_ranges, open, unordered_reads: unread, seen, farthest: 0 }
+        RegisterSearch {
+            projection,
+            entries,
+            list,
+            entry_indexes,
+            open_ranges,
+            open,
+            unordered_reads: unread,
+            seen,
+            farthest: 0,
+        }
     }
 
     fn run(mut self, max_configurations: usize) -> SearchOutcome {
-        let mut trail = vec![self.next_choice_point(Vec::new(), RegisterState { value: None, deletes_used: 0 })];
+        let mut trail = vec![
+            self.next_choice_point(Vec::new(), RegisterState { value: None, deletes_used: 0 }),
+        ];
         while let Some(choice) = trail.last_mut() {
             if self.list.is_empty() {
                 return SearchOutcome::Linearizable;
@@ -168,29 +194,37 @@ impl<'a> RegisterSearch<'a> {
         }
 
         match self.entries.get(self.farthest) {
-            Some(StepEvent::Complete(step) | StepEvent::Invoke(step)) => SearchOutcome::NotLinearizable { step: *step },
+            Some(StepEvent::Complete(step) | StepEvent::Invoke(step)) => {
+                SearchOutcome::NotLinearizable { step: *step }
+            }
             None => unreachable!("a search that is stuck has entries"),
         }
     }
 
-    /// Returns the state of the register after `step`. A read that does not match the current value uses up one indeterminate delete.
+    /// Returns the state of the register after `step`. A read that does not match the current value
+    /// uses up one indeterminate delete.
     fn state_after(&self, step: usize, state: RegisterState) -> RegisterState {
         match self.projection.steps[step].effect {
             RegisterEffect::Write { after, .. } => RegisterState { value: after, ..state },
             RegisterEffect::Read(found) if found == state.value => state,
-            RegisterEffect::Read(found) => RegisterState { value: found, deletes_used: state.deletes_used + 1 },
+            RegisterEffect::Read(found) => {
+                RegisterState { value: found, deletes_used: state.deletes_used + 1 }
+            }
         }
     }
 
-    /// Orders all reads that match `state`, after the steps in `lifted`. Returns the resulting backtracking point, with the steps that may come next.
+    /// Orders all reads that match `state`, after the steps in `lifted`. Returns the resulting
+    /// backtracking point, with the steps that may come next.
     fn next_choice_point(&mut self, mut lifted: Vec<usize>, state: RegisterState) -> ChoicePoint {
         let (callable, frontier) = self.lift_reads_of(state.value, &mut lifted);
         self.farthest = self.farthest.max(frontier.unwrap_or(0));
 
-        // No value is written twice, so a value that still has unordered reads must not be overwritten.
+        // No value is written twice, so a value that still has unordered reads must not be
+        // overwritten.
         let steps = &self.projection.steps;
-        let has_unordered_reads =
-            state.value.is_some_and(|value| self.unordered_reads.get(&value).is_some_and(|n| *n > 0));
+        let has_unordered_reads = state
+            .value
+            .is_some_and(|value| self.unordered_reads.get(&value).is_some_and(|n| *n > 0));
         let (Some(frontier), false) = (frontier, has_unordered_reads) else {
             return ChoicePoint { lifted, state, candidates: Vec::new() };
         };
@@ -203,12 +237,15 @@ impl<'a> RegisterSearch<'a> {
         let deletes = deletes_us.partition_point(|invoked_us| *invoked_us <= frontier_us);
         let may_delete = state.deletes_used < deletes;
 
-        // First try an indeterminate delete for the read that completes at the frontier, then the writes in revision order, then an indeterminate delete for any other read.
+        // First try an indeterminate delete for the read that completes at the frontier, then the
+        // writes in revision order, then an indeterminate delete for any other read.
         let mut candidates: Vec<_> = callable
             .into_iter()
             .filter_map(|step| match steps[step].effect {
                 RegisterEffect::Write { revision, .. } => Some((1, revision.0, step)),
-                RegisterEffect::Read(None) if may_delete && step == frontier_step => Some((0, 0, step)),
+                RegisterEffect::Read(None) if may_delete && step == frontier_step => {
+                    Some((0, 0, step))
+                }
                 RegisterEffect::Read(None) if may_delete => Some((2, 0, step)),
                 RegisterEffect::Read(_) => None,
             })
@@ -218,7 +255,9 @@ impl<'a> RegisterSearch<'a> {
         ChoicePoint { lifted, state, candidates }
     }
 
-    /// Orders every read of `value` that was invoked before the first completion in the list, and appends it to `lifted`. Returns the other steps invoked before that completion, and the index of the completion.
+    /// Orders every read of `value` that was invoked before the first completion in the list, and
+    /// appends it to `lifted`. Returns the other steps invoked before that completion, and the
+    /// index of the completion.
     fn lift_reads_of(
         &mut self,
         value: Option<WorkloadValue>,
@@ -243,7 +282,8 @@ impl<'a> RegisterSearch<'a> {
         (callable, None)
     }
 
-    /// Records the current configuration. Returns false if it was already searched with the same or a lower number of indeterminate deletes used.
+    /// Records the current configuration. Returns false if it was already searched with the same or
+    /// a lower number of indeterminate deletes used.
     fn visit(&mut self, state: RegisterState) -> bool {
         let mut entries = std::iter::successors(self.list.first(), |at| self.list.after(*at));
         let first_answer = entries.find_map(|entry| match self.entries[entry] {
@@ -285,9 +325,11 @@ impl<'a> RegisterSearch<'a> {
     }
 }
 
-/// A doubly linked list of the numbers `0..length`. Any number can be removed, and removals can be undone in reverse order (Knuth's dancing links).
+/// A doubly linked list of the numbers `0..length`. Any number can be removed, and removals can be
+/// undone in reverse order (Knuth's dancing links).
 struct DancingLinks {
-    /// The successor of each number. The extra last slot is the list head, and points to the first number.
+    /// The successor of each number. The extra last slot is the list head, and points to the first
+    /// number.
     next: Vec<usize>,
     /// The predecessor of each number. The slot of the list head points to the last number.
     previous: Vec<usize>,

@@ -1,6 +1,9 @@
 //! Checks that the real-time order of all operations agrees with the order of revisions.
 //!
-//! The check is one sweep over all invocations and completions in time order. Every operation gets its earliest possible *linearization point* in the log, identified by the last revision before that point. The point must not precede the point of any operation that had completed before the invocation. The `floor` is the highest point among the operations that have completed so far.
+//! The check is one sweep over all invocations and completions in time order. Every operation gets
+//! its earliest possible *linearization point* in the log, identified by the last revision before
+//! that point. The point must not precede the point of any operation that had completed before the
+//! invocation. The `floor` is the highest point among the operations that have completed so far.
 //!
 //! ```text
 //!   time ->      |-- set k1 = 7 --| revision 4          floor 4
@@ -8,35 +11,47 @@
 //!                                    ^ floor 4        valid only at point 3 < floor: stale
 //! ```
 //!
-//! The point of a write is its own revision, which must exceed the floor. A read may have any point at which its key held the returned value; for a list, this applies to every key. All constraints are lower bounds, so if any solution exists, the earliest points are one. If no write is indeterminate, this decides linearizability: with unique values and a known order of writes the problem is easy (Gibbons and Korach, "Testing shared memories", 1997).
+//! The point of a write is its own revision, which must exceed the floor. A read may have any point
+//! at which its key held the returned value; for a list, this applies to every key. All constraints
+//! are lower bounds, so if any solution exists, the earliest points are one. If no write is
+//! indeterminate, this decides linearizability: with unique values and a known order of writes the
+//! problem is easy (Gibbons and Korach, "Testing shared memories", 1997).
 //!
 //! The floor does not constrain a stale read, but a stale read raises the floor: a value that any
 //! member has applied is committed, and later operations must see it.
 
-use crate::history::{ClientCall, ClientHistory, CallResult};
+use crate::history::{CallResult, ClientCall, ClientHistory};
 use mokv::types::Revision;
 
 use super::list;
 use super::log::WriteLog;
 use super::{AnomalyKind, HistoryAnomaly};
 
-/// The earliest possible linearization points of all operations, each identified by the last revision before it.
+/// The earliest possible linearization points of all operations, each identified by the last
+/// revision before it.
 #[derive(Debug)]
 pub(super) struct LinearizationPoints {
     /// For every operation, its earliest linearization point, or `None` if it is unconstrained.
     pub(super) earliest: Vec<Option<Revision>>,
-    /// For every operation, the highest linearization point among the operations that completed before it was invoked.
+    /// For every operation, the highest linearization point among the operations that completed
+    /// before it was invoked.
     pub(super) floors: Vec<Revision>,
 }
 
-/// Computes the earliest linearization point of every operation. Fails if an operation has no valid point.
-pub(super) fn check(history: &ClientHistory, log: &WriteLog) -> Result<LinearizationPoints, HistoryAnomaly> {
+/// Computes the earliest linearization point of every operation. Fails if an operation has no valid
+/// point.
+pub(super) fn check(
+    history: &ClientHistory,
+    log: &WriteLog,
+) -> Result<LinearizationPoints, HistoryAnomaly> {
     let count = history.operations.len();
-    let points = LinearizationPoints { earliest: vec![None; count], floors: vec![Revision(0); count] };
+    let points =
+        LinearizationPoints { earliest: vec![None; count], floors: vec![Revision(0); count] };
     RealTimeSweep { history, log, floor: Revision(0), floor_set_by: None, points }.run()
 }
 
-/// The kind of an event in the sweep. At equal times an invocation sorts before a completion, because the two operations may have overlapped.
+/// The kind of an event in the sweep. At equal times an invocation sorts before a completion,
+/// because the two operations may have overlapped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum SweepEvent {
     Invoke,
@@ -83,7 +98,8 @@ impl RealTimeSweep<'_> {
         }
     }
 
-    /// Returns the earliest linearization point of operation `id`, or `None` if it is unconstrained. Must be called when the sweep reaches the operation's invocation.
+    /// Returns the earliest linearization point of operation `id`, or `None` if it is
+    /// unconstrained. Must be called when the sweep reaches the operation's invocation.
     fn earliest_point(&self, id: usize) -> Result<Option<Revision>, HistoryAnomaly> {
         let operation = &self.history.operations[id];
         if let Some(revision) = self.log.revision_of(id) {
@@ -113,8 +129,11 @@ impl RealTimeSweep<'_> {
                 let found = listed.get(&key).map(|(_, revision)| *revision);
                 self.violation(AnomalyKind::List, what, id, found)
             }),
-            (ClientCall::StaleGet { .. }, CallResult::Read(found)) => Ok(found.map(|(_, revision)| revision)),
-            (ClientCall::Txn | ClientCall::Range, CallResult::Read(_)) | (_, CallResult::NotDone) => Ok(None),
+            (ClientCall::StaleGet { .. }, CallResult::Read(found)) => {
+                Ok(found.map(|(_, revision)| revision))
+            }
+            (ClientCall::Txn | ClientCall::Range, CallResult::Read(_))
+            | (_, CallResult::NotDone) => Ok(None),
             (call, answer) => unreachable!("{call} returned {answer}"),
         }
     }
@@ -136,8 +155,15 @@ impl RealTimeSweep<'_> {
         self.violation(AnomalyKind::RealTime, what, id, found)
     }
 
-    /// Creates a violation for operation `id`. As evidence it also lists the operation that set the floor, the write that `id` observed, and the next write of the same key.
-    fn violation(&self, kind: AnomalyKind, what: String, id: usize, found: Option<Revision>) -> HistoryAnomaly {
+    /// Creates a violation for operation `id`. As evidence it also lists the operation that set the
+    /// floor, the write that `id` observed, and the next write of the same key.
+    fn violation(
+        &self,
+        kind: AnomalyKind,
+        what: String,
+        id: usize,
+        found: Option<Revision>,
+    ) -> HistoryAnomaly {
         let key = self.history.operations[id].call.key();
         let overwritten_by = found.and_then(|found| {
             let key = key.or_else(|| self.history.operations[self.log.write_of(found)?].call.key());

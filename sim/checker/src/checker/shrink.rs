@@ -1,6 +1,9 @@
 //! Shrinks a non-linearizable history of one key to the few operations that cause the anomaly.
 //!
-//! This is delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002). It removes chunks of steps, first halves and then smaller chunks, as long as the rest is still not linearizable. [`RegisterHistory::reduced_to`] explains why the remaining steps prove the violation.
+//! This is delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing
+//! input", 2002). It removes chunks of steps, first halves and then smaller chunks, as long as the
+//! rest is still not linearizable. [`RegisterHistory::reduced_to`] explains why the remaining steps
+//! prove the violation.
 
 use crate::history::ClientHistory;
 
@@ -13,7 +16,8 @@ const MAX_SEARCHES: usize = 300;
 /// The maximum number of configurations that each of those searches may store.
 const MAX_CONFIGURATIONS: usize = 20_000;
 
-/// Shrinks a projection that is not linearizable, and returns a violation with the remaining operations.
+/// Shrinks a projection that is not linearizable, and returns a violation with the remaining
+/// operations.
 pub(super) fn explain(history: &ClientHistory, projection: RegisterHistory) -> HistoryAnomaly {
     let key = projection.key;
     let minimal = shrink(projection);

@@ -8,11 +8,13 @@
 //! {"client":2,"call":"delete","key":1,"invoked_us":25}
 //! ```
 //!
-//! `return` may also be `not_done` or `unknown`, and is absent if the operation never completed. `value` is the value that a `set` wrote or that a read returned. `listed` has the key, value and revision of each entry.
+//! `return` may also be `not_done` or `unknown`, and is absent if the operation never completed.
+//! `value` is the value that a `set` wrote or that a read returned. `listed` has the key, value and
+//! revision of each entry.
 
 use serde::Serialize;
 
-use super::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
+use super::{CallResult, ClientCall, ClientHistory, ClientOperation, WorkloadKey, WorkloadValue};
 
 /// The JSON form of one operation.
 #[derive(Serialize)]
@@ -127,12 +129,16 @@ mod tests {
 
     use super::*;
 
-    /// Returns a history that has every kind of call with every kind of result that the call can have.
+    /// Returns a history that has every kind of call with every kind of result that the call can
+    /// have.
     fn all_kinds() -> ClientHistory {
         let key = WorkloadKey(12);
         let found = (WorkloadValue(7), Revision(3));
         let calls = [
-            (ClientCall::Set { key, value: WorkloadValue(7) }, Some(CallResult::Written(Revision(3)))),
+            (
+                ClientCall::Set { key, value: WorkloadValue(7) },
+                Some(CallResult::Written(Revision(3))),
+            ),
             (ClientCall::Get { key }, Some(CallResult::Read(Some(found)))),
             (ClientCall::StaleGet { key }, Some(CallResult::Read(None))),
             (ClientCall::List, Some(CallResult::Listed(BTreeMap::from([(key, found)])))),

@@ -1,4 +1,5 @@
-//! Records a history in the sense of Jepsen: every client operation with its invocation time, and its result with the completion time.
+//! Records a history in the sense of Jepsen: every client operation with its invocation time, and
+//! its result with the completion time.
 //!
 //! ```text
 //!   client 0   |---- set k1 = 7 ----|  revision 3
@@ -7,11 +8,13 @@
 //!            --------------------------------------------> time
 //! ```
 //!
-//! A history is the checker's only input, as in Herlihy and Wing, "Linearizability" (1990). The result determines the effect of a write:
+//! A history is the checker's only input, as in Herlihy and Wing, "Linearizability" (1990). The
+//! result determines the effect of a write:
 //!
 //! - [`Written`] (Jepsen's `:ok`): the write took effect once, between invocation and completion.
 //! - [`NotDone`] (`:fail`): the write never takes effect.
-//! - [`Unknown`] or no result (`:info`): the write is *indeterminate*. It may take effect once, at any time after its invocation, or never.
+//! - [`Unknown`] or no result (`:info`): the write is *indeterminate*. It may take effect once, at
+//!   any time after its invocation, or never.
 //!
 //! [`Written`]: CallResult::Written
 //! [`NotDone`]: CallResult::NotDone
@@ -31,7 +34,8 @@ use mokv::types::Revision;
 #[serde(transparent)]
 pub struct WorkloadKey(pub u16);
 
-/// A value of the workload. Every `Set` of a run writes a unique value, so a value identifies its write.
+/// A value of the workload. Every `Set` of a run writes a unique value, so a value identifies its
+/// write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(transparent)]
 pub struct WorkloadValue(pub u64);
@@ -46,7 +50,8 @@ pub enum ClientCall {
         /// The value to write. It must be unique within the history.
         value: WorkloadValue,
     },
-    /// Removes a key. A delete of a missing key changes nothing, and counts as a read that returned no value.
+    /// Removes a key. A delete of a missing key changes nothing, and counts as a read that returned
+    /// no value.
     Delete {
         /// The key to remove.
         key: WorkloadKey,
@@ -63,9 +68,11 @@ pub enum ClientCall {
     },
     /// Reads a snapshot of all keys, linearizably.
     List,
-    /// Executes a transaction on keys outside of this history, or compacts the store. The checker only orders its revision; the simulator's invariants check the result.
+    /// Executes a transaction on keys outside of this history, or compacts the store. The checker
+    /// only orders its revision; the simulator's invariants check the result.
     Txn,
-    /// Reads a range of keys. The checker ignores it; the simulator's invariants check the response.
+    /// Reads a range of keys. The checker ignores it; the simulator's invariants check the
+    /// response.
     Range,
 }
 
@@ -74,7 +81,8 @@ pub enum ClientCall {
 pub enum CallResult {
     /// A write took effect with this revision.
     Written(Revision),
-    /// The value that a `Get` or `StaleGet` returned, with the revision of its write. `None` if the key was missing, or if a `Delete` or a `Txn` had no effect.
+    /// The value that a `Get` or `StaleGet` returned, with the revision of its write. `None` if the
+    /// key was missing, or if a `Delete` or a `Txn` had no effect.
     Read(Option<(WorkloadValue, Revision)>),
     /// The entries that a `List` returned.
     Listed(BTreeMap<WorkloadKey, (WorkloadValue, Revision)>),
@@ -93,16 +101,20 @@ pub struct ClientOperation {
     pub call: ClientCall,
     /// The time of the invocation.
     pub invoked_us: u64,
-    /// The completion time, which is not before `invoked_us`, and the result, whose kind matches `call`. `None` if the operation was still in flight at the end of the run, which is equivalent to [`CallResult::Unknown`].
+    /// The completion time, which is not before `invoked_us`, and the result, whose kind matches
+    /// `call`. `None` if the operation was still in flight at the end of the run, which is
+    /// equivalent to [`CallResult::Unknown`].
     pub returned: Option<(u64, CallResult)>,
 }
 
-/// The operations of one run. The history starts from an empty map, and must include every write that any client sent.
+/// The operations of one run. The history starts from an empty map, and must include every write
+/// that any client sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClientHistory {
     /// All operations, in invocation order.
     pub operations: Vec<ClientOperation>,
-    /// The revision of the store's format upgrade. Before it, even a delete of a missing key consumed a revision.
+    /// The revision of the store's format upgrade. Before it, even a delete of a missing key
+    /// consumed a revision.
     pub upgraded_at: Revision,
 }
 
@@ -120,16 +132,20 @@ impl ClientHistory {
         ClientHistory::default()
     }
 
-    /// Adds the format upgrade of the cluster as a write, because it consumes a revision although no client sent it. The upgrade may have taken effect at any time from the start of the run until the time in `returned`.
+    /// Adds the format upgrade of the cluster as a write, because it consumes a revision although
+    /// no client sent it. The upgrade may have taken effect at any time from the start of the run
+    /// until the time in `returned`.
     pub fn add_upgrade(&mut self, returned: Option<(u64, CallResult)>) {
         if let Some((_, CallResult::Written(revision))) = returned {
             self.upgraded_at = revision;
         }
-        let upgrade = ClientOperation { client: NO_CLIENT, call: ClientCall::Txn, invoked_us: 0, returned };
+        let upgrade =
+            ClientOperation { client: NO_CLIENT, call: ClientCall::Txn, invoked_us: 0, returned };
         self.operations.insert(0, upgrade);
     }
 
-    /// Records the invocation of an operation. A client must invoke it strictly after its last operation completed, because operations that touch in time count as concurrent.
+    /// Records the invocation of an operation. A client must invoke it strictly after its last
+    /// operation completed, because operations that touch in time count as concurrent.
     ///
     /// # Panics
     /// When `now_us` is before the previous invocation.
@@ -143,7 +159,8 @@ impl ClientHistory {
     /// Records the completion of operation `id`.
     ///
     /// # Panics
-    /// When the operation has already completed, was invoked after `now_us`, or cannot have this kind of result.
+    /// When the operation has already completed, was invoked after `now_us`, or cannot have this
+    /// kind of result.
     pub fn complete(&mut self, id: OperationId, result: CallResult, now_us: u64) {
         let operation = &mut self.operations[id.0];
         assert!(operation.returned.is_none(), "answered twice: {operation}");
@@ -166,7 +183,8 @@ impl ClientOperation {
     /// Returns whether the operation is a write that took effect or may do so.
     #[must_use]
     pub fn may_have_written(&self) -> bool {
-        let surely_not = matches!(self.returned, Some((_, CallResult::NotDone | CallResult::Read(None))));
+        let surely_not =
+            matches!(self.returned, Some((_, CallResult::NotDone | CallResult::Read(None))));
         self.call.is_write() && !surely_not
     }
 }
@@ -177,7 +195,10 @@ impl ClientCall {
     pub fn is_write(&self) -> bool {
         match self {
             ClientCall::Set { .. } | ClientCall::Delete { .. } | ClientCall::Txn => true,
-            ClientCall::Get { .. } | ClientCall::StaleGet { .. } | ClientCall::List | ClientCall::Range => false,
+            ClientCall::Get { .. }
+            | ClientCall::StaleGet { .. }
+            | ClientCall::List
+            | ClientCall::Range => false,
         }
     }
 
@@ -197,7 +218,9 @@ impl ClientCall {
     fn may_return(&self, result: &CallResult) -> bool {
         match result {
             CallResult::Written(_) => self.is_write(),
-            CallResult::Read(Some(_)) => matches!(self, ClientCall::Get { .. } | ClientCall::StaleGet { .. }),
+            CallResult::Read(Some(_)) => {
+                matches!(self, ClientCall::Get { .. } | ClientCall::StaleGet { .. })
+            }
             CallResult::Read(None) => !matches!(self, ClientCall::Set { .. } | ClientCall::List),
             CallResult::Listed(_) => matches!(self, ClientCall::List),
             CallResult::NotDone | CallResult::Unknown => true,
@@ -236,7 +259,9 @@ impl fmt::Display for CallResult {
         match self {
             CallResult::Written(revision) => write!(f, "revision {revision}"),
             CallResult::Read(None) => write!(f, "none"),
-            CallResult::Read(Some((value, revision))) => write!(f, "{value} of revision {revision}"),
+            CallResult::Read(Some((value, revision))) => {
+                write!(f, "{value} of revision {revision}")
+            }
             CallResult::Listed(entries) => {
                 let entries = entries.iter();
                 let texts =

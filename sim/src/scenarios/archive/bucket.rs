@@ -1,4 +1,5 @@
-//! A simulated object storage bucket. Its calls can fail before or after they take effect, and the rest of the simulation keeps running while a call is in progress.
+//! A simulated object storage bucket. Its calls can fail before or after they take effect, and the
+//! rest of the simulation keeps running while a call is in progress.
 
 use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
@@ -29,7 +30,8 @@ impl BucketConnection {
         Arc::new(BucketConnection(world.clone(), user))
     }
 
-    /// Simulates the latency of a call by running other steps of the simulation, and fails some calls of archivers.
+    /// Simulates the latency of a call by running other steps of the simulation, and fails some
+    /// calls of archivers.
     fn wait(&self) -> io::Result<()> {
         let BucketConnection(world, user) = self;
         if *user == BucketUser::Checker || world.model().faults_have_ended {
@@ -67,7 +69,9 @@ impl ArchiveBucket for BucketConnection {
     fn now_ms(&self) -> u64 {
         match self.1 {
             BucketUser::Archiver(number) => self.0.model().now(number).wall_ms,
-            BucketUser::Operator | BucketUser::Remover(_) | BucketUser::Checker => self.0.model().now_ms,
+            BucketUser::Operator | BucketUser::Remover(_) | BucketUser::Checker => {
+                self.0.model().now_ms
+            }
         }
     }
 

@@ -1,17 +1,19 @@
-//! Checks of an archive: restores the points that it lists as restorable, and compares the results with the model of the source cluster.
+//! Checks of an archive: restores the points that it lists as restorable, and compares the results
+//! with the model of the source cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
 
 use mokv::backup::archive::{
-    TimelineCatalog, ArchiveReaderHost, RestorePoint, ResolvedPoint, ArchiveReader, UnrestorableReason, UnrestorablePoint, ArchiveSegment, RestorableSpan, ArchiveTimeline,
+    ArchiveReader, ArchiveReaderHost, ArchiveSegment, ArchiveTimeline, ResolvedPoint,
+    RestorableSpan, RestorePoint, TimelineCatalog, UnrestorablePoint, UnrestorableReason,
 };
 use mokv::backup::{BackupFormat, ProgressFn, RestoreTarget, load};
 use mokv::store::messages;
 
 use super::bucket::{BucketConnection, BucketUser};
-use super::source::{SourceHistory, LEASES, KeyState};
-use super::{ArchiveModel, RETENTION_MS, ArchiveWorld, YEAR_MS};
+use super::source::{KeyState, LEASES, SourceHistory};
+use super::{ArchiveModel, ArchiveWorld, RETENTION_MS, YEAR_MS};
 
 /// How far a restore to a point in time may miss that time without a warning, in ms.
 const TOLERANCE_MS: u64 = 2000;
@@ -40,9 +42,13 @@ pub(super) fn status(world: &ArchiveWorld, user: BucketUser) -> ArchiveReader {
 }
 
 /// Restores `point` into a store, and returns the store's keys.
-pub(super) fn restore(catalog: &TimelineCatalog, point: &ResolvedPoint) -> Result<KeyState, UnrestorablePoint> {
-    let parts =
-        catalog.backup(point, &InMemoryHost)?.restore(&RestoreTarget::unlimited(BackupFormat::Mokv), |_, _, _| {});
+pub(super) fn restore(
+    catalog: &TimelineCatalog,
+    point: &ResolvedPoint,
+) -> Result<KeyState, UnrestorablePoint> {
+    let parts = catalog
+        .backup(point, &InMemoryHost)?
+        .restore(&RestoreTarget::unlimited(BackupFormat::Mokv), |_, _, _| {});
     let store = parts.and_then(|it| load(it.1)).unwrap_or_else(|it| panic!("exact restore: {it}"));
     let keys = ["origin", "k0", "k1", "k2", "k3", "k4", "k5"];
     let versions = Vec::from_iter(keys.iter().filter_map(|key| store.get(key.as_bytes())).cloned());
@@ -55,7 +61,8 @@ pub(super) fn restore(catalog: &TimelineCatalog, point: &ResolvedPoint) -> Resul
     Ok(messages(&versions, true).into_iter().map(|it| (it.key.clone(), it)).collect())
 }
 
-/// Restores `point`, and checks that some source history that satisfies `is_candidate` had exactly these keys at that revision.
+/// Restores `point`, and checks that some source history that satisfies `is_candidate` had exactly
+/// these keys at that revision.
 fn compare(
     world: &ArchiveWorld,
     catalog: &TimelineCatalog,
@@ -70,7 +77,8 @@ fn compare(
     Ok(())
 }
 
-/// Checks restores by revision and by time: both ends of each restorable span, and a sample of one in `step` of the revisions and of the seconds.
+/// Checks restores by revision and by time: both ends of each restorable span, and a sample of one
+/// in `step` of the revisions and of the seconds.
 pub(super) fn check_restore_points(world: &ArchiveWorld, step: usize) {
     let reader = status(world, BucketUser::Checker);
     let (plan, now_ms) = {
@@ -101,19 +109,23 @@ pub(super) fn check_restore_points(world: &ArchiveWorld, step: usize) {
         });
         let point = match located {
             Ok(point) => point,
-            Err(UnrestorablePoint { reason: UnrestorableReason::Overlap(_), .. }) if plan.replaces || plan.loses => {
+            Err(UnrestorablePoint { reason: UnrestorableReason::Overlap(_), .. })
+                if plan.replaces || plan.loses =>
+            {
                 world.model().seen.insert("overlap");
                 continue;
             }
             Err(why) => {
-                let has_it = |it: &RestorableSpan| (it.first.time_ms..=it.last.time_ms).contains(&time_ms);
+                let has_it =
+                    |it: &RestorableSpan| (it.first.time_ms..=it.last.time_ms).contains(&time_ms);
                 let is_offered =
                     reader.catalog(why.timeline).is_some_and(|it| it.spans.iter().any(has_it));
                 assert!(!is_offered || plan.shift_ms > 0, "exact restore: time {time_ms}: {why:?}");
                 continue;
             }
         };
-        // A reader cannot detect a clock that is wrong by only seconds, so exactness is required only without such an error.
+        // A reader cannot detect a clock that is wrong by only seconds, so exactness is required
+        // only without such an error.
         let is_exact = point.warning.is_none() && plan.shift_ms.is_multiple_of(YEAR_MS);
         let from_ms = time_ms - TOLERANCE_MS;
         let to_ms = time_ms + TOLERANCE_MS;
@@ -124,13 +136,15 @@ pub(super) fn check_restore_points(world: &ArchiveWorld, step: usize) {
         world.model().seen.insert(if is_exact { "exact time" } else { "warning" });
         let catalog = reader.catalog(point.timeline).expect("it is listed");
         let restored = compare(world, catalog, &point, |it| !is_exact || had_it(it));
-        // The source may have been replaced while the archiver was disconnected. Only the restore itself detects that, and then fails.
+        // The source may have been replaced while the archiver was disconnected. Only the restore
+        // itself detects that, and then fails.
         let may_fail = plan.replaces && !restorable.contains(&(point.timeline, point.revision));
         assert!(restored.is_ok() || may_fail, "exact restore: time {time_ms}: {restored:?}");
     }
 }
 
-/// Returns the revisions in a timeline's log objects, decoded directly instead of through a catalog.
+/// Returns the revisions in a timeline's log objects, decoded directly instead of through a
+/// catalog.
 fn logged(model: &ArchiveModel, timeline: u32) -> BTreeSet<u64> {
     let folder = format!("timeline-{timeline}/log/");
     let mut changes = BTreeSet::new();
@@ -143,11 +157,13 @@ fn logged(model: &ArchiveModel, timeline: u32) -> BTreeSet<u64> {
             revisions.extend(extent.start.revision..extent.end.revision);
         }
     }
-    // A delayed archiver may have written a segment into a range that is marked as a hole. Such a segment is not part of the log.
+    // A delayed archiver may have written a segment into a range that is marked as a hole. Such a
+    // segment is not part of the log.
     &changes - &holes
 }
 
-/// Checks that stored revisions are restorable even if no span lists them. For each base backup, restores the first and the last such revision that follow it without a gap.
+/// Checks that stored revisions are restorable even if no span lists them. For each base backup,
+/// restores the first and the last such revision that follow it without a gap.
 fn check_stored_revisions(world: &ArchiveWorld) {
     let reader = status(world, BucketUser::Checker);
     let restorable = revisions(&reader);
@@ -251,7 +267,8 @@ fn assert_keeps_last_states(
     }
 }
 
-/// Runs `delete`, and checks that it removes neither the latest restorable state of a timeline, nor a revision that was current within the retention period, measured in true time.
+/// Runs `delete`, and checks that it removes neither the latest restorable state of a timeline, nor
+/// a revision that was current within the retention period, measured in true time.
 pub(super) fn check_deletion(world: &ArchiveWorld, user: BucketUser, delete: impl FnOnce()) {
     let mut reader = status(world, BucketUser::Checker);
     let last_before = last_states(&mut reader);
@@ -259,7 +276,8 @@ pub(super) fn check_deletion(world: &ArchiveWorld, user: BucketUser, delete: imp
     let mut rest = status(world, BucketUser::Checker);
     let last_after = last_states(&mut rest);
 
-    // Skip the checks if the bucket lost an object during this step: an object can be lost after it was verified, but before the objects that it replaces are deleted.
+    // Skip the checks if the bucket lost an object during this step: an object can be lost after it
+    // was verified, but before the objects that it replaces are deleted.
     let model = &mut *world.model();
     if model.lost_ms >= model.step_began_ms {
         return;
@@ -269,7 +287,8 @@ pub(super) fn check_deletion(world: &ArchiveWorld, user: BucketUser, delete: imp
     let before = revisions(&reader);
     let after = revisions(&rest);
     assert!(before.is_empty() || !after.is_empty(), "retention: nothing is left");
-    // Tolerate a wall clock that is wrong by seconds. After a restart, the archiver's monotonic clock can have the same error, so it goes unnoticed.
+    // Tolerate a wall clock that is wrong by seconds. After a restart, the archiver's monotonic
+    // clock can have the same error, so it goes unnoticed.
     let error_ms = model.plan.shift_ms % YEAR_MS;
     for &(timeline, revision) in before.difference(&after) {
         let cluster = reader.catalog(timeline).map_or(0, TimelineCatalog::cluster);

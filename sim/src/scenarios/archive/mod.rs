@@ -1,12 +1,20 @@
-//! A seeded simulation of continuous archiving: two archivers write real bytes to one bucket, while merges, pruning and restores run concurrently.
+//! A seeded simulation of continuous archiving: two archivers write real bytes to one bucket, while
+//! merges, pruning and restores run concurrently.
 //!
-//! In every seed the archivers crash, pause and lose their watches, and the bucket fails. The bits of the seed enable the additional faults of [`ArchiveFaults`]. These properties must hold:
+//! In every seed the archivers crash, pause and lose their watches, and the bucket fails. The bits
+//! of the seed enable the additional faults of [`ArchiveFaults`]. These properties must hold:
 //!
-//! - **exact restore**: each point that the archive lists as restorable has the keys and metadata of the model.
-//! - **complete restore**: each stored revision of a single source history is restorable, if there is no gap since a base backup.
-//! - **retention**: no deletion removes a restore point within the retention period. An idle cluster is not mistaken for a lost one.
-//! - **last state**: no deletion removes the latest restore point of a timeline, unless the operator has named that timeline. On a full volume, an archiver that holds a later backup may fall back to the old base backup.
-//! - **lag**: whatever an archiver reports as archived can be restored, and the archiver catches up once the faults end.
+//! - **exact restore**: each point that the archive lists as restorable has the keys and metadata
+//!   of the model.
+//! - **complete restore**: each stored revision of a single source history is restorable, if there
+//!   is no gap since a base backup.
+//! - **retention**: no deletion removes a restore point within the retention period. An idle
+//!   cluster is not mistaken for a lost one.
+//! - **last state**: no deletion removes the latest restore point of a timeline, unless the
+//!   operator has named that timeline. On a full volume, an archiver that holds a later backup may
+//!   fall back to the old base backup.
+//! - **lag**: whatever an archiver reports as archived can be restored, and the archiver catches up
+//!   once the faults end.
 //!
 //! `SEED=N` runs one seed and prints its events. `SEEDS=N` runs more.
 
@@ -20,7 +28,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use mokv::backup::BackupFormat;
-use mokv::backup::archive::{ClockReading, PruneOptions, ArchivePosition, PruneInitiator, ArchiveTimeline, merge, prune};
+use mokv::backup::archive::{
+    ArchivePosition, ArchiveTimeline, ClockReading, PruneInitiator, PruneOptions, merge, prune,
+};
 use mokv::prng::Prng;
 
 use self::bucket::{BucketConnection, BucketUser};
@@ -28,7 +38,9 @@ use self::process::ArchiverProcess;
 use self::source::SourceHistory;
 
 const SEEDS: u64 = 64;
-/// Seeds that reach rare events. In the first, the reconnect point before a base backup is lost. In the other two, a base backup replaces the log on a full volume, and the log continues across a reconnect point.
+/// Seeds that reach rare events. In the first, the reconnect point before a base backup is lost. In
+/// the other two, a base backup replaces the log on a full volume, and the log continues across a
+/// reconnect point.
 const RARE_SEEDS: [u64; 3] = [331, 481, 864];
 const START_MS: u64 = 1_800_000_000_000;
 const FAULTS_MS: u64 = 200_000;
@@ -41,7 +53,8 @@ const FAN_IN: usize = 5;
 struct ArchiveFaults {
     kind: BackupFormat,
     compacts: bool,
-    /// The source cluster is restored or rebuilt. Restore drills and foreign clusters also write to its archive.
+    /// The source cluster is restored or rebuilt. Restore drills and foreign clusters also write to
+    /// its archive.
     replaces: bool,
     /// The bucket loses objects.
     loses: bool,
@@ -49,7 +62,8 @@ struct ArchiveFaults {
     shift_ms: u64,
     /// The volume is full for a while.
     fills: bool,
-    /// The source restarts, or is down for longer than the retention period. With `replaces`, it then comes back empty, possibly for only a few seconds.
+    /// The source restarts, or is down for longer than the retention period. With `replaces`, it
+    /// then comes back empty, possibly for only a few seconds.
     stops: bool,
 }
 
@@ -62,20 +76,24 @@ struct ArchiveModel {
     now_ms: u64,
     /// The current error of each archiver's wall clock.
     shifts_ms: [i64; 2],
-    /// The time at which the outermost step began. Other steps run nested within its calls to the bucket.
+    /// The time at which the outermost step began. Other steps run nested within its calls to the
+    /// bucket.
     step_began_ms: u64,
     histories: Vec<SourceHistory>,
     production: usize,
     idle_until_ms: u64,
-    /// While the production cluster is down: the time at which the outage ends, and whether its data is lost.
+    /// While the production cluster is down: the time at which the outage ends, and whether its
+    /// data is lost.
     outage: Option<(u64, bool)>,
     /// The time at which the empty cluster that replaced a lost one is itself lost.
     replacement_dies_ms: Option<u64>,
-    /// For each archiver that is replacing the log on a full volume by a new base backup: its timeline, and the revision of that backup.
+    /// For each archiver that is replacing the log on a full volume by a new base backup: its
+    /// timeline, and the revision of that backup.
     replacements: [Option<(u32, u64)>; 2],
     objects: BTreeMap<String, Bytes>,
     down_until_ms: u64,
-    /// While the volume is full: the time at which that ends, and the limit for the total size of all objects.
+    /// While the volume is full: the time at which that ends, and the limit for the total size of
+    /// all objects.
     capacity: Option<(u64, usize)>,
     /// The time at which an object was last lost.
     lost_ms: u64,
@@ -111,7 +129,9 @@ impl ArchiveModel {
     }
 
     fn end_outage(&mut self) {
-        if let Some((_, true)) = self.outage.take_if(|it| it.0 <= self.now_ms || self.faults_have_ended) {
+        if let Some((_, true)) =
+            self.outage.take_if(|it| it.0 <= self.now_ms || self.faults_have_ended)
+        {
             let cluster = match self.plan.kind {
                 BackupFormat::Etcd => self.histories[self.production].cluster,
                 BackupFormat::Mokv => self.prng.next_u64(),
@@ -124,7 +144,8 @@ impl ArchiveModel {
         }
     }
 
-    /// Injects one random event, if any: a write, compaction, outage or replacement of the source, or a fault of the bucket.
+    /// Injects one random event, if any: a write, compaction, outage or replacement of the source,
+    /// or a fault of the bucket.
     fn inject_event(&mut self) {
         let ArchiveModel { plan, now_ms, production, .. } = *self;
         let source = &mut self.histories[production];
@@ -140,8 +161,11 @@ impl ArchiveModel {
                 self.seen.insert("dead heir");
             }
             3..=4 if plan.replaces => {
-                let next =
-                    source.replaced(now_ms, plan.kind == BackupFormat::Etcd && prng.below(4) > 0, prng);
+                let next = source.replaced(
+                    now_ms,
+                    plan.kind == BackupFormat::Etcd && prng.below(4) > 0,
+                    prng,
+                );
                 self.replace_source(next);
             }
             5..=10 if plan.loses && !self.objects.is_empty() => {
@@ -164,7 +188,8 @@ impl ArchiveModel {
                 let until_ms = now_ms + RETENTION_MS + prng.below(RETENTION_MS);
                 self.stop_source(until_ms, plan.replaces);
             }
-            // Restart the source while the bucket is down, so that the base backup after the reconnect has to wait for the bucket.
+            // Restart the source while the bucket is down, so that the base backup after the
+            // reconnect has to wait for the bucket.
             202..=203 if plan.stops => {
                 self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2);
                 self.stop_source(now_ms + 1000, false);
@@ -179,14 +204,20 @@ impl ArchiveModel {
             0..=3 => {
                 process.drill.into_iter().for_each(|it| self.histories[it].ended_ms = now_ms);
                 self.trace(format_args!("{number}: crash"));
-                // With `replaces`, always pass the retention flag. Otherwise a new timeline could inherit the short retention of a restore drill.
+                // With `replaces`, always pass the retention flag. Otherwise a new timeline could
+                // inherit the short retention of a restore drill.
                 let has_flag = self.prng.below(2) == 0 || plan.replaces;
                 *process = ArchiverProcess::new(has_flag.then_some(RETENTION_MS), None);
             }
             4 => process.paused_until_ms = now_ms + self.prng.below(2 * RETENTION_MS),
             5..=6 => process.stalled_until_ms = now_ms + self.prng.below(20_000),
             7..=12 if process.watch.take().is_some() => {
-                process.archiver.as_mut().expect("it watches").0.on_watch_closed(self.now(number), false);
+                process
+                    .archiver
+                    .as_mut()
+                    .expect("it watches")
+                    .0
+                    .on_watch_closed(self.now(number), false);
             }
             13..=16 if plan.shift_ms > 0 && number == 0 => {
                 self.shifts_ms[0] = (self.prng.below(3) as i64 - 1) * plan.shift_ms as i64;
@@ -198,7 +229,8 @@ impl ArchiveModel {
                 self.trace(format_args!("1: a drill with cluster {}", copy.cluster));
                 self.histories.push(SourceHistory { is_drill: true, ..copy });
             }
-            // A foreign cluster archives to the same path. It is lost when its archiver next crashes.
+            // A foreign cluster archives to the same path. It is lost when its archiver next
+            // crashes.
             18 if plan.replaces && number == 1 && process.drill.is_none() => {
                 let cluster = self.prng.next_u64();
                 *process = ArchiverProcess::new(Some(RETENTION_MS), Some(self.histories.len()));
@@ -211,7 +243,8 @@ impl ArchiveModel {
     }
 }
 
-/// The shared state of the simulation. An archiver process stays locked while it waits for the bucket, so nested steps cannot run it.
+/// The shared state of the simulation. An archiver process stays locked while it waits for the
+/// bucket, so nested steps cannot run it.
 #[derive(Clone)]
 struct ArchiveWorld(Arc<(Mutex<ArchiveModel>, [Mutex<ArchiverProcess>; 2])>);
 
@@ -222,7 +255,15 @@ impl ArchiveWorld {
         let kind = if is_etcd { BackupFormat::Etcd } else { BackupFormat::Mokv };
         let shift_ms = u64::from(shifts) * if seed.is_multiple_of(3) { 10_000 } else { YEAR_MS };
         let model = ArchiveModel {
-            plan: ArchiveFaults { kind, compacts, replaces, loses, shift_ms, fills, stops: seed % 5 > 2 },
+            plan: ArchiveFaults {
+                kind,
+                compacts,
+                replaces,
+                loses,
+                shift_ms,
+                fills,
+                stops: seed % 5 > 2,
+            },
             prng: Prng::new(seed),
             is_traced,
             faults_have_ended: false,
@@ -271,7 +312,8 @@ impl ArchiveWorld {
             model.inject_event();
             process.iter_mut().for_each(|it| model.inject_process_fault(it, number));
         }
-        let process = process.filter(|it| it.paused_until_ms <= model.now_ms || model.faults_have_ended);
+        let process =
+            process.filter(|it| it.paused_until_ms <= model.now_ms || model.faults_have_ended);
         drop(model);
         process.into_iter().for_each(|mut it| it.step(self, number));
     }
@@ -294,7 +336,8 @@ impl ArchiveWorld {
                     let chosen = self.below(timelines.len() as u64 + 1) as usize;
                     self.prune(timelines.get(chosen).map(|timeline| timeline.number));
                 }
-                // Merge concurrently, as if a job from before an archiver's restart were still running.
+                // Merge concurrently, as if a job from before an archiver's restart were still
+                // running.
                 3..=6 => ArchiveTimeline::all(&bucket)
                     .iter()
                     .flatten()
@@ -308,8 +351,13 @@ impl ArchiveWorld {
     /// Runs `mokv archive prune`, for one timeline or for all.
     fn prune(&self, named: Option<u32>) {
         self.model().trace(format_args!("the operator prunes {named:?}"));
-        let bucket = BucketConnection::open(self, named.map_or(BucketUser::Operator, BucketUser::Remover));
-        let policy = PruneOptions { initiator: PruneInitiator::Operator(named), retention_ms: None, is_dry_run: false };
+        let bucket =
+            BucketConnection::open(self, named.map_or(BucketUser::Operator, BucketUser::Remover));
+        let policy = PruneOptions {
+            initiator: PruneInitiator::Operator(named),
+            retention_ms: None,
+            is_dry_run: false,
+        };
 
         let results = prune(&bucket, policy).unwrap_or_default();
         if results.iter().any(|pruned| pruned.expired_timeline.is_some()) {
@@ -317,7 +365,8 @@ impl ArchiveWorld {
         }
     }
 
-    /// Checks that the revision which each archiver reported as archived within the last second can be restored. Skipped once the bucket has lost an object.
+    /// Checks that the revision which each archiver reported as archived within the last second can
+    /// be restored. Skipped once the bucket has lost an object.
     fn check_lags(&self) {
         let offered = checks::restorable(self);
         for process in self.processes() {
@@ -377,7 +426,8 @@ fn listed_restore_points_restore_exactly_and_the_retention_holds() {
                 let reached = std::mem::take(&mut world.model().seen);
                 world.model().trace(format_args!("the seed reaches {reached:?}"));
                 seen.extend(reached);
-                // Drop the processes to break the reference cycle: their bucket connections refer to the world.
+                // Drop the processes to break the reference cycle: their bucket connections refer
+                // to the world.
                 world.processes().for_each(|mut it| *it = ArchiverProcess::default());
             }
             Err(_) => {

@@ -5,13 +5,15 @@ use std::io::Cursor;
 
 use bytes::Bytes;
 use mokv::backup::archive::{
-    ArchiverAction, TimelineArchiver, BaseBackup, ArchiverEndReason, EncodedEvents, BucketJob, ArchiverCarryOver, ArchiverNotice, SourceStatus, SegmentSpool, ArchiverStart, ArchiveTimeline,
+    ArchiveTimeline, ArchiverAction, ArchiverCarryOver, ArchiverEndReason, ArchiverNotice,
+    ArchiverStart, BaseBackup, BucketJob, EncodedEvents, SegmentSpool, SourceStatus,
+    TimelineArchiver,
 };
 use mokv::backup::{BackupFormat, inspect};
 
 use super::bucket::{BucketConnection, BucketUser};
 use super::source::LEASES;
-use super::{FAN_IN, ArchiveModel, ArchiveWorld};
+use super::{ArchiveModel, ArchiveWorld, FAN_IN};
 
 /// An in-memory spool that holds at most two segments.
 #[derive(Default)]
@@ -34,11 +36,13 @@ pub(super) struct ArchiverProcess {
     pub(super) archiver: Option<(TimelineArchiver<MemorySpool>, ArchiveTimeline)>,
     known: ArchiverCarryOver,
     retention_ms: Option<u64>,
-    /// The index of the source's history, if the source is a restore drill or a foreign cluster instead of production.
+    /// The index of the source's history, if the source is a restore drill or a foreign cluster
+    /// instead of production.
     pub(super) drill: Option<usize>,
     /// While a watch is open: the index of the watched history, and the next revision to deliver.
     pub(super) watch: Option<(usize, u64)>,
-    /// The archiver's actions that are in progress, each with the history that was being watched when it began.
+    /// The archiver's actions that are in progress, each with the history that was being watched
+    /// when it began.
     work: Vec<(ArchiverAction, Option<usize>)>,
     backup: Option<Bytes>,
     /// The revision at which the watch has resumed.
@@ -53,15 +57,18 @@ impl ArchiverProcess {
         ArchiverProcess { retention_ms, drill, ..ArchiverProcess::default() }
     }
 
-    /// Collects the archiver's new actions, and then either completes one of them or delivers events from its watch.
+    /// Collects the archiver's new actions, and then either completes one of them or delivers
+    /// events from its watch.
     pub(super) fn step(&mut self, world: &ArchiveWorld, number: usize) {
         let now = || world.model().now(number);
         let Some((archiver, timeline)) = &mut self.archiver else {
             let bucket = BucketConnection::open(world, BucketUser::Archiver(number));
             let Ok(start) = ArchiverStart::read(&bucket, self.known.clone()) else { return };
             let timeline = start.timeline.clone();
-            self.archiver =
-                Some((TimelineArchiver::new(now(), start, self.retention_ms, MemorySpool::default()), timeline));
+            self.archiver = Some((
+                TimelineArchiver::new(now(), start, self.retention_ms, MemorySpool::default()),
+                timeline,
+            ));
             return;
         };
         while let Some(action) = archiver.poll(now()) {
@@ -83,15 +90,21 @@ impl ArchiverProcess {
                     model.seen.insert("hole");
                 }
                 ArchiverAction::Report(ArchiverNotice::Lost(_)) => drop(model.seen.insert("loss")),
-                ArchiverAction::Report(ArchiverNotice::Replaced) => drop(model.seen.insert("full volume")),
+                ArchiverAction::Report(ArchiverNotice::Replaced) => {
+                    drop(model.seen.insert("full volume"))
+                }
                 ArchiverAction::Report(ArchiverNotice::Retention(..)) => {}
                 ArchiverAction::End(end, known) => {
                     assert!(
-                        !matches!(end, ArchiverEndReason::LeaveTimeline(_)) || plan.replaces || plan.loses,
+                        !matches!(end, ArchiverEndReason::LeaveTimeline(_))
+                            || plan.replaces
+                            || plan.loses,
                         "{end:?}"
                     );
-                    return *self =
-                        ArchiverProcess { known, ..ArchiverProcess::new(self.retention_ms, self.drill) };
+                    return *self = ArchiverProcess {
+                        known,
+                        ..ArchiverProcess::new(self.retention_ms, self.drill)
+                    };
                 }
                 action => self.work.push((action, self.watch.map(|watch| watch.0))),
             }
@@ -99,8 +112,11 @@ impl ArchiverProcess {
         let chosen = (world.below(self.work.len() as u64 + 1) as usize).checked_sub(1);
         match chosen.map(|at| self.work.remove(at)) {
             Some((ArchiverAction::Run(job), _)) => {
-                let job =
-                    if let BucketJob::Merge(_, from) = job { BucketJob::Merge(FAN_IN, from) } else { job };
+                let job = if let BucketJob::Merge(_, from) = job {
+                    BucketJob::Merge(FAN_IN, from)
+                } else {
+                    job
+                };
                 if let BucketJob::Replace { base, .. } = &job {
                     world.model().replacements[number] = Some((timeline.number, base.revision));
                 }
@@ -132,8 +148,10 @@ impl ArchiverProcess {
             (Some((ArchiverAction::Watch(from), _)), _) => {
                 let cluster = source.cluster;
                 let revision = source.last();
-                archiver
-                    .on_watch_opened(now, SourceStatus { cluster, revision, has_random_id: kind == BackupFormat::Mokv });
+                archiver.on_watch_opened(
+                    now,
+                    SourceStatus { cluster, revision, has_random_id: kind == BackupFormat::Mokv },
+                );
                 self.watch = Some((present, from.unwrap_or(revision + 1)));
                 self.resumed = from;
             }
@@ -143,7 +161,12 @@ impl ArchiverProcess {
                     let found = inspect(Cursor::new(bytes)).expect("it is intact");
                     let revision = found.revision;
                     let compacted = found.compacted;
-                    BaseBackup { revision, compacted, time_ms: now.wall_ms, ..BaseBackup::default() }
+                    BaseBackup {
+                        revision,
+                        compacted,
+                        time_ms: now.wall_ms,
+                        ..BaseBackup::default()
+                    }
                 });
                 archiver.on_download(now, base);
             }
@@ -156,7 +179,8 @@ impl ArchiverProcess {
                 let count =
                     if model.now_ms < self.stalled_until_ms { 0 } else { 1 + model.prng.below(20) };
                 let revisions = source.revisions.iter().skip(*next as usize).take(count as usize);
-                // Imitate etcd 3.4: a watch that starts exactly at the compacted revision misses the deletes of that revision.
+                // Imitate etcd 3.4: a watch that starts exactly at the compacted revision misses
+                // the deletes of that revision.
                 let dropped =
                     self.resumed.filter(|it| *it == source.compacted).map(u64::cast_signed);
                 *next += revisions.len() as u64;

@@ -1,4 +1,5 @@
-//! A model of the cluster that is being archived. One `SourceHistory` covers its life from one restore to the next, and can produce its backups.
+//! A model of the cluster that is being archived. One `SourceHistory` covers its life from one
+//! restore to the next, and can produce its backups.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use mokv::backup::archive::KeyValue;
 use mokv::backup::{self, BackupFormat};
 use mokv::prng::Prng;
 use mokv::storage::SnapshotPart;
-use mokv::types::{ClusterId, StoreFormat, HistoryStart, Lease, Revision, SnapshotMeta};
+use mokv::types::{ClusterId, HistoryStart, Lease, Revision, SnapshotMeta, StoreFormat};
 
 /// The id and the TTL of each lease.
 pub(super) const LEASES: [(i64, u64); 2] = [(1, 10), (2, 20)];
@@ -65,7 +66,8 @@ impl SourceHistory {
         )
     }
 
-    /// Commits a revision with random puts and deletes. A large `value_bytes` fills a whole archive segment.
+    /// Commits a revision with random puts and deletes. A large `value_bytes` fills a whole archive
+    /// segment.
     pub(super) fn write(&mut self, now_ms: u64, value_bytes: usize, prng: &mut Prng) {
         let revision = self.last() as i64 + 1;
         let first = prng.below(6);
@@ -86,7 +88,8 @@ impl SourceHistory {
         self.revisions.push((now_ms, events));
     }
 
-    /// Returns a replacement for this cluster: either restored to an earlier revision, or rebuilt with the same writes except for the first one.
+    /// Returns a replacement for this cluster: either restored to an earlier revision, or rebuilt
+    /// with the same writes except for the first one.
     pub(super) fn replaced(&self, now_ms: u64, keeps_id: bool, prng: &mut Prng) -> SourceHistory {
         let cluster = if keeps_id { self.cluster } else { prng.next_u64() };
         let mut next = SourceHistory { cluster, began_ms: now_ms, ..self.clone() };

@@ -1,4 +1,5 @@
-//! Tests pruning and merging in archives as they age: replaced and overlapping timelines, and buckets that keep delete markers or reject deletes.
+//! Tests pruning and merging in archives as they age: replaced and overlapping timelines, and
+//! buckets that keep delete markers or reject deletes.
 
 use std::assert_matches;
 use std::collections::BTreeSet;
@@ -68,7 +69,12 @@ fn locked() -> (Arc<ObjectLockBucket>, [ArchiveTimeline; 2]) {
 }
 
 /// Stores a revision for each second, and a base backup for every tenth second.
-fn extend(timeline: &ArchiveTimeline, begin_s: u64, seconds: RangeInclusive<u64>, retention_s: u64) {
+fn extend(
+    timeline: &ArchiveTimeline,
+    begin_s: u64,
+    seconds: RangeInclusive<u64>,
+    retention_s: u64,
+) {
     for second in seconds {
         let mut segment = segment_of(event(second), second * 1000);
         segment.header.begin_ms = begin_s * 1000;
@@ -80,7 +86,8 @@ fn extend(timeline: &ArchiveTimeline, begin_s: u64, seconds: RangeInclusive<u64>
     }
 }
 
-/// Prunes with the stored retentions. Returns the expired timelines, which only the operator can delete.
+/// Prunes with the stored retentions. Returns the expired timelines, which only the operator can
+/// delete.
 fn prune_by(timeline: &ArchiveTimeline, by: PruneInitiator) -> Vec<ExpiredTimeline> {
     let policy = PruneOptions { initiator: by, retention_ms: None, is_dry_run: false };
     let results = prune(&timeline.bucket, policy).expect("it is up");
@@ -88,7 +95,8 @@ fn prune_by(timeline: &ArchiveTimeline, by: PruneInitiator) -> Vec<ExpiredTimeli
     results.into_iter().filter_map(|pruned| pruned.expired_timeline).collect()
 }
 
-/// Returns each initiator of a pruning that passes no timeline number, at a time long after all timelines have ended.
+/// Returns each initiator of a pruning that passes no timeline number, at a time long after all
+/// timelines have ended.
 fn unnamed() -> [PruneInitiator; 4] {
     let archiver = |own| PruneInitiator::Archiver { own_timeline: own, uptime_ms: 1 << 40 };
 
@@ -97,7 +105,8 @@ fn unnamed() -> [PruneInitiator; 4] {
 
 #[test]
 fn only_the_operator_deletes_a_last_state_and_exactly_when_it_is_reported() {
-    // The other cluster is a replacement that fails at once, a replacement that keeps running, or an unrelated cluster that began first.
+    // The other cluster is a replacement that fails at once, a replacement that keeps running, or
+    // an unrelated cluster that began first.
     for (number, other_seconds, is_expired) in
         [(1, 40..=41, false), (1, 40..=200, true), (2, 10..=200, true)]
     {
@@ -131,7 +140,11 @@ fn only_the_operator_deletes_a_last_state_and_exactly_when_it_is_reported() {
 /// Prunes once with the given `--retention`. Returns the result for the first pruned timeline.
 fn prune_with(timeline: &ArchiveTimeline, named: Option<u32>, retention_s: u64) -> PruneOutcome {
     let retention_ms = Some(retention_s * 1000);
-    let policy = PruneOptions { initiator: PruneInitiator::Operator(named), retention_ms, is_dry_run: false };
+    let policy = PruneOptions {
+        initiator: PruneInitiator::Operator(named),
+        retention_ms,
+        is_dry_run: false,
+    };
     prune(&timeline.bucket, policy).expect("it is up").remove(0)
 }
 
@@ -181,7 +194,11 @@ fn an_ended_timeline_stays_while_the_base_of_its_replacement_is_corrupt() {
     extend(&replacement, 100, 100..=101, 30);
     corrupt(&bucket.memory, &add_base(&replacement, 100));
 
-    let policy = PruneOptions { initiator: PruneInitiator::Operator(Some(1)), retention_ms: None, is_dry_run: false };
+    let policy = PruneOptions {
+        initiator: PruneInitiator::Operator(Some(1)),
+        retention_ms: None,
+        is_dry_run: false,
+    };
     let results = prune(&lost.bucket, policy).expect("it is up");
 
     assert!(results[0].corruption.is_some());
@@ -198,7 +215,11 @@ fn a_half_deleted_timeline_is_reported_and_the_operator_finishes_it() {
 
     for by in unnamed() {
         let found = prune_by(&lost, by);
-        assert_matches!(found[..], [ExpiredTimeline { timeline: 1, has_base: false, .. }], "{found:?}");
+        assert_matches!(
+            found[..],
+            [ExpiredTimeline { timeline: 1, has_base: false, .. }],
+            "{found:?}"
+        );
         assert_eq!(read(&lost).objects, objects[2..]);
     }
 
@@ -214,13 +235,16 @@ fn the_latest_restore_and_a_start_scan_no_log_of_a_deleted_timeline() {
     extend(replacement, 100, 100..=101, 30);
     prune_by(lost, PruneInitiator::Operator(Some(1)));
 
-    // The restore and the archiver's start each scan only one delete marker: that of the deleted base backup.
+    // The restore and the archiver's start each scan only one delete marker: that of the deleted
+    // base backup.
     bucket.scanned.store(0, Relaxed);
-    let latest = ArchiveReader::open(&both, Some(RestorePoint::LATEST)).expect("it is up").locate(None);
+    let latest =
+        ArchiveReader::open(&both, Some(RestorePoint::LATEST)).expect("it is up").locate(None);
     assert!(latest.is_ok_and(|point| (point.timeline, point.revision) == (2, 101)));
     assert_eq!(bucket.scanned.swap(0, Relaxed), 1);
 
-    let start = ArchiverStart::read(&replacement.bucket, ArchiverCarryOver::default()).expect("it is up");
+    let start =
+        ArchiverStart::read(&replacement.bucket, ArchiverCarryOver::default()).expect("it is up");
     assert_eq!(start.timeline.number, 2);
     assert_eq!(bucket.scanned.load(Relaxed), 1);
 }
@@ -232,7 +256,11 @@ fn an_overlap_ends_once_either_timeline_has_been_silent_for_its_retention() {
         let open = || ArchiveReader::open(&both, Some(RestorePoint::LATEST)).expect("it is up");
         extend(&both[silent], 10, 10..=12, 30);
         extend(&both[living], 10, 10..=41, 5);
-        assert!(open().locate(None).is_err_and(|it| matches!(it.reason, UnrestorableReason::Overlap(1))));
+        assert!(
+            open()
+                .locate(None)
+                .is_err_and(|it| matches!(it.reason, UnrestorableReason::Overlap(1)))
+        );
 
         extend(&both[living], 10, 42..=45, 5);
         let reader = open();
@@ -243,8 +271,14 @@ fn an_overlap_ends_once_either_timeline_has_been_silent_for_its_retention() {
     }
 }
 
-/// Stores a timeline that begins at revision `first`, with a revision each second and a base backup every tenth.
-fn record(timeline: &ArchiveTimeline, first: u64, seconds: RangeInclusive<u64>, retention_s: Option<u64>) {
+/// Stores a timeline that begins at revision `first`, with a revision each second and a base backup
+/// every tenth.
+fn record(
+    timeline: &ArchiveTimeline,
+    first: u64,
+    seconds: RangeInclusive<u64>,
+    retention_s: Option<u64>,
+) {
     let begin_s = *seconds.start();
     for (revision, second) in (first..).zip(seconds) {
         let time_ms = second * 1000;
@@ -257,19 +291,22 @@ fn record(timeline: &ArchiveTimeline, first: u64, seconds: RangeInclusive<u64>, 
             timeline.store(&segment, None).expect("it is up");
         }
         if (second - begin_s).is_multiple_of(10) {
-            let base = BaseBackup { revision, time_ms, uptime_ms: time_ms, ..BaseBackup::default() };
+            let base =
+                BaseBackup { revision, time_ms, uptime_ms: time_ms, ..BaseBackup::default() };
             timeline.write_base(&base, &b"a backup"[..]).expect("it is up");
         }
     }
 }
 
-/// Returns the timeline that the error recommends if a restore of the latest state is rejected, or else `None`.
+/// Returns the timeline that the error recommends if a restore of the latest state is rejected, or
+/// else `None`.
 fn advised(timelines: &[ArchiveTimeline]) -> Option<u32> {
     let [of_end, of_all] = [Some(RestorePoint::LATEST), None].map(|since| {
         let reader = ArchiveReader::open(timelines, since).expect("it is up");
         let error = reader.locate(None).err()?;
         assert_matches!(error.reason, UnrestorableReason::RolledBack);
-        let higher = reader.pre_rollback_timeline(reader.catalog(error.timeline).expect("it is listed"));
+        let higher =
+            reader.pre_rollback_timeline(reader.catalog(error.timeline).expect("it is listed"));
         Some(higher.expect("it is the reason").timeline.number)
     });
     assert_eq!(of_end, of_all);
@@ -336,7 +373,9 @@ fn the_latest_restore_and_routine_merges_scan_no_old_delete_markers() {
         bucket.scanned.store(0, Relaxed);
         from = merge(&routine, 4, from).expect("it is up").next;
         assert!(bucket.scanned.swap(0, Relaxed) < 70, "{second}");
-        let latest = TimelineCatalog::read(&routine, Some(RestorePoint::LATEST)).expect("it is up").locate(None);
+        let latest = TimelineCatalog::read(&routine, Some(RestorePoint::LATEST))
+            .expect("it is up")
+            .locate(None);
         assert!(latest.is_ok_and(|it| it.revision == second + 2));
         assert!(bucket.scanned.load(Relaxed) < 15, "{second}");
     }
@@ -369,7 +408,11 @@ fn pruning_keeps_the_segment_that_joins_a_base_to_the_next_reconnect_point() {
         timeline.store(&segment, None).expect("it is up");
     }
     add_base(&timeline, 10);
-    let policy = PruneOptions { initiator: PruneInitiator::Operator(None), retention_ms: Some(5000), is_dry_run: false };
+    let policy = PruneOptions {
+        initiator: PruneInitiator::Operator(None),
+        retention_ms: Some(5000),
+        is_dry_run: false,
+    };
     prune(&timeline.bucket, policy).expect("it is up");
     assert!(read(&timeline).replay_path(11).is_some());
 }
@@ -385,11 +428,21 @@ fn a_reconnect_point_joins_a_base_without_a_log_to_the_log_of_an_earlier_or_late
         }
         let time_ms = 10_000;
         let uptime_ms = 10_000;
-        let base = BaseBackup { revision: 10, epoch: base_epoch, time_ms, uptime_ms, ..BaseBackup::default() };
+        let base = BaseBackup {
+            revision: 10,
+            epoch: base_epoch,
+            time_ms,
+            uptime_ms,
+            ..BaseBackup::default()
+        };
         timeline.write_base(&base, &b"a backup"[..]).expect("it is up");
         let mut catalog = read(&timeline);
         let wanted = Some(RestorePoint::Revision(12));
-        assert!(catalog.locate(wanted).is_err_and(|it| matches!(it.reason, UnrestorableReason::UnconfirmedReconnect)));
+        assert!(
+            catalog
+                .locate(wanted)
+                .is_err_and(|it| matches!(it.reason, UnrestorableReason::UnconfirmedReconnect))
+        );
         catalog.trusts_reconnects = true;
         assert!(catalog.locate(wanted).is_ok_and(|it| it.replay_path.is_some()));
         assert!(catalog.locate(Some(RestorePoint::Revision(9))).is_err());

@@ -1,4 +1,5 @@
-//! An in-memory bucket, and a helper that builds simple log segments. The benchmark and the fuzz targets use them too.
+//! An in-memory bucket, and a helper that builds simple log segments. The benchmark and the fuzz
+//! targets use them too.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -7,7 +8,10 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 
-use super::{ArchiveBucket, ArchivedRevision, SegmentContent, EncodedEvents, ArchiveSegmentHeader, KeyValue, ArchivePosition, RevisionProbe, ArchiveSegment};
+use super::{
+    ArchiveBucket, ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, ArchivedRevision,
+    EncodedEvents, KeyValue, RevisionProbe, SegmentContent,
+};
 
 #[derive(Default)]
 pub(crate) struct MemoryBucket(Mutex<BTreeMap<String, Bytes>>);
@@ -72,6 +76,10 @@ pub(crate) fn segment_of(event: KeyValue, time_ms: u64) -> ArchiveSegment {
     head.uptime_ms = revision * 1000;
     let probe = |revision, sent_ms| RevisionProbe { revision, sent_ms, received_ms: sent_ms + 1 };
     let probes = vec![probe(revision - 1, time_ms - 100), probe(revision, time_ms + 150)];
-    let changes = vec![ArchivedRevision { time_ms, is_late: false, encoded: EncodedEvents::from_iter([event]).0 }];
+    let changes = vec![ArchivedRevision {
+        time_ms,
+        is_late: false,
+        encoded: EncodedEvents::from_iter([event]).0,
+    }];
     ArchiveSegment::new(head, &SegmentContent { changes, probes, ..SegmentContent::default() })
 }

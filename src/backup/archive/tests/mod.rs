@@ -1,7 +1,8 @@
-//! Tests the format, and the cases that the simulator does not cover: corruption, and archives of format 1.
+//! Tests the format, and the cases that the simulator does not cover: corruption, and archives of
+//! format 1.
 
-mod memory;
 mod maintenance;
+mod memory;
 
 use std::assert_matches;
 use std::io::Write;
@@ -18,7 +19,8 @@ fn event(revision: u64) -> KeyValue {
     KeyValue { key: "k".into(), mod_revision: revision as i64, ..KeyValue::default() }
 }
 
-/// Returns a timeline with a base backup at revision 1 and second 1, and one more revision at each of these seconds.
+/// Returns a timeline with a base backup at revision 1 and second 1, and one more revision at each
+/// of these seconds.
 fn timeline(seconds: impl IntoIterator<Item = u64>) -> (Arc<MemoryBucket>, ArchiveTimeline) {
     let memory = Arc::new(MemoryBucket::default());
     let timeline = ArchiveTimeline::new(&(memory.clone() as Arc<dyn ArchiveBucket>), 1);
@@ -32,7 +34,8 @@ fn timeline(seconds: impl IntoIterator<Item = u64>) -> (Arc<MemoryBucket>, Archi
 fn add_base(timeline: &ArchiveTimeline, revision: u64) -> String {
     let time_ms = revision * 1000;
     let uptime_ms = revision * 1000;
-    let base = BaseBackup { revision, compacted: revision, time_ms, uptime_ms, ..BaseBackup::default() };
+    let base =
+        BaseBackup { revision, compacted: revision, time_ms, uptime_ms, ..BaseBackup::default() };
     timeline.write_base(&base, &b"a backup"[..]).expect("it is up");
     timeline.base_name(&base)
 }
@@ -84,7 +87,8 @@ fn a_time_between_distant_probes_warns_and_one_that_occurs_twice_is_rejected() {
     for _ in ["segments", "packs"] {
         assert_eq!(at(&timeline, 50_500), Ok((50, None)));
         assert_eq!(at(&timeline, 50_950), Ok((50, None)));
-        let warning = RestoreWarning::BetweenProbes { revision: 101, until_ms: 199_900, is_brief: false };
+        let warning =
+            RestoreWarning::BetweenProbes { revision: 101, until_ms: 199_900, is_brief: false };
         assert_eq!(at(&timeline, 150_000), Ok((100, Some(warning))));
         assert_eq!(at(&timeline, 250_500), Ok((152, None)));
         assert_eq!(at(&timeline, 350_500), Err("Ambiguous [Some(254), Some(353)]".to_owned()));
@@ -123,7 +127,9 @@ fn the_parts_of_a_corrupt_pack_stay_and_are_merged_again() {
     let merged = memory.objects().clone();
     corrupt(&memory, merged.keys().find(|it| it.ends_with(".pack")).expect("there is one"));
     memory.objects().extend(parts);
-    assert!(merge(&timeline, 4, ArchivePosition::default()).is_ok_and(|it| it.corruption.is_some()));
+    assert!(
+        merge(&timeline, 4, ArchivePosition::default()).is_ok_and(|it| it.corruption.is_some())
+    );
     assert!(*memory.objects() == merged);
 }
 
@@ -138,8 +144,11 @@ fn a_lost_object_ends_a_span_and_is_named_with_the_nearest_revisions() {
         let first = object.extent.start.revision;
         let bytes = memory.objects().remove(&name).expect("it is listed");
         assert_eq!(spans(&timeline), [(1, first - 1), (24, 24)]);
-        let why =
-            format!("Unreadable({:?}) [Some({}), Some(24)]", timeline.missing_error(first), first - 1);
+        let why = format!(
+            "Unreadable({:?}) [Some({}), Some(24)]",
+            timeline.missing_error(first),
+            first - 1
+        );
         assert_eq!(at(&timeline, first * 1000 + 500), Err(why));
         memory.objects().insert(name.clone(), bytes);
         corrupt(&memory, &name);
@@ -154,14 +163,19 @@ fn pruning_keeps_an_earlier_base_in_place_of_a_corrupt_one() {
     let (memory, timeline) = timeline(2..=30);
     corrupt(&memory, &[10, 20, 28].map(|revision| add_base(&timeline, revision))[1]);
     for (is_dry_run, first) in [(true, 1), (false, 10)] {
-        let policy = PruneOptions { initiator: PruneInitiator::Operator(None), retention_ms: Some(5000), is_dry_run };
+        let policy = PruneOptions {
+            initiator: PruneInitiator::Operator(None),
+            retention_ms: Some(5000),
+            is_dry_run,
+        };
         let pruned = prune(&timeline.bucket, policy).expect("it is up").remove(0);
         assert_eq!((pruned.object_count, pruned.corruption.is_some()), (9, true));
         assert_eq!(spans(&timeline), [(first, 30)]);
     }
 }
 
-/// Returns a segment of format 1 with one revision, whose arrival time in seconds equals the revision.
+/// Returns a segment of format 1 with one revision, whose arrival time in seconds equals the
+/// revision.
 fn format_1(revision: u64) -> Bytes {
     let mut change = Vec::new();
     let mut segment = Vec::new();
@@ -211,7 +225,8 @@ fn the_clock_of_a_server_replaces_a_wrong_local_one() {
             clock.observe(((mono_ms + offset_ms) / 1000 * 1000) as i64, mono_ms, mono_ms + 10);
         }
         let correct_ms = 20_000 + offset_ms;
-        let read = |wall_ms| clock.wall_ms(ClockReading { wall_ms, mono_ms: 20_000 }).abs_diff(correct_ms);
+        let read =
+            |wall_ms| clock.wall_ms(ClockReading { wall_ms, mono_ms: 20_000 }).abs_diff(correct_ms);
         assert_eq!(read(correct_ms), 0);
         assert!(read(correct_ms + 2000) < 100 && read(correct_ms - 10_000) < 100);
     }
@@ -222,7 +237,8 @@ fn a_pruned_drill_still_overlaps_and_a_timeline_without_a_base_is_not_skipped() 
     let (_, production) = timeline(2..=10);
     let drill = ArchiveTimeline::new(&production.bucket, 2);
     let locate = || {
-        let reader = ArchiveReader::open(&[production.clone(), drill.clone()], None).expect("it is up");
+        let reader =
+            ArchiveReader::open(&[production.clone(), drill.clone()], None).expect("it is up");
         reader.locate(None).map(drop).map_err(|it| format!("{} {:?}", it.timeline, it.reason))
     };
     drill.store(&segment_of(event(101), 101_000), None).expect("it is up");
@@ -234,7 +250,11 @@ fn a_pruned_drill_still_overlaps_and_a_timeline_without_a_base_is_not_skipped() 
     tip.header.begin_ms = 5000;
     drill.store(&tip, None).expect("it is up");
     for (only, expected) in [(None, Err("2 Overlap(1)".to_owned())), (Some(1), Ok(()))] {
-        let policy = PruneOptions { initiator: PruneInitiator::Operator(only), retention_ms: Some(5000), is_dry_run: false };
+        let policy = PruneOptions {
+            initiator: PruneInitiator::Operator(only),
+            retention_ms: Some(5000),
+            is_dry_run: false,
+        };
         prune(&drill.bucket, policy).expect("it is up");
         assert_eq!(locate(), expected);
     }
@@ -246,6 +266,9 @@ fn an_etcd_with_a_bumped_revision_does_not_continue_the_timeline() {
         let tip = segment_of(event(7), 1000).header;
         let mut builder = segment_builder::SegmentBuilder::starting_after(Some(tip), true, false);
         let source = SourceStatus { cluster: 1, has_random_id: false, revision };
-        assert_eq!(builder.on_watch_opened(ClockReading { wall_ms: 60_000, mono_ms: 0 }, source).is_ok(), continues);
+        assert_eq!(
+            builder.on_watch_opened(ClockReading { wall_ms: 60_000, mono_ms: 0 }, source).is_ok(),
+            continues
+        );
     }
 }

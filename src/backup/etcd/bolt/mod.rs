@@ -1,7 +1,7 @@
 //! Reads and writes bbolt, the database of etcd.
 //!
-//! The file is an array of pages. The first two describe the last two commits. A bucket is a B+ tree,
-//! and the values of the root bucket describe the others. Numbers are little-endian.
+//! The file is an array of pages. The first two describe the last two commits. A bucket is a B+
+//! tree, and the values of the root bucket describe the others. Numbers are little-endian.
 //!
 //! ```text
 //!  page     id u64, kind u16, count u16, overflow pages u32, then one of:
@@ -16,7 +16,7 @@
 mod reader;
 mod writer;
 
-pub(crate) use reader::{BoltReader, BoltCursor, is_bolt};
+pub(crate) use reader::{BoltCursor, BoltReader, is_bolt};
 pub(super) use writer::BoltWriter;
 
 const MAGIC: u32 = 0xed0c_daed;

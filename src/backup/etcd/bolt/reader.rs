@@ -1,9 +1,12 @@
 //! Reads the buckets of a bbolt file, the database of etcd.
 //!
-//! Only the first two pages have a checksum, so every number is checked before it is used. A cursor holds one path from the root of its tree. It reads no more pages than the file has, so a corrupt tree cannot make it loop.
+//! Only the first two pages have a checksum, so every number is checked before it is used. A cursor
+//! holds one path from the root of its tree. It reads no more pages than the file has, so a corrupt
+//! tree cannot make it loop.
 //!
-//! The crates for this format do not suit a file that may be corrupt or large: bbolt-rs reads a mapping
-//! of it through unsafe code and panics on a bad page, and bolt-lite reads all of it into memory.
+//! The crates for this format do not suit a file that may be corrupt or large: bbolt-rs reads a
+//! mapping of it through unsafe code and panics on a bad page, and bolt-lite reads all of it into
+//! memory.
 
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -16,7 +19,8 @@ use crate::backup::error::BackupError;
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
 /// The maximum size of a node. bbolt keeps up to four values in one node, however large they are.
 const MAX_NODE_BYTES: u64 = 256 << 20;
-/// The maximum depth of a tree. Each branch has at least two children, so no valid file comes near it.
+/// The maximum depth of a tree. Each branch has at least two children, so no valid file comes near
+/// it.
 const MAX_DEPTH: usize = 40;
 
 /// Returns whether one of the first two pages has bbolt's magic number.
@@ -27,7 +31,8 @@ pub(crate) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
     };
     let magic = MAGIC.to_le_bytes();
     let at = HEADER_BYTES as u64;
-    // In a backup of mökv, a stored value could imitate the second meta page. So that page only counts if bytes 4 to 7 of the file are zero, which they never are in mökv's format.
+    // In a backup of mökv, a stored value could imitate the second meta page. So that page only
+    // counts if bytes 4 to 7 of the file are zero, which they never are in mökv's format.
     has(at, magic) || has(4, [0; 4]) && PAGE_SIZES.iter().any(|page| has(page + at, magic))
 }
 
@@ -35,7 +40,8 @@ pub(crate) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
 pub(crate) struct BoltReader<R> {
     file: R,
     meta: BoltMeta,
-    /// True if one of the two meta pages is corrupt, so that `meta` may describe the commit before the last.
+    /// True if one of the two meta pages is corrupt, so that `meta` may describe the commit before
+    /// the last.
     pub(crate) has_corrupt_meta: bool,
 }
 
@@ -73,16 +79,20 @@ impl<R: Read + Seek> BoltReader<R> {
     pub(crate) fn open(mut file: R, len_bytes: u64) -> Result<BoltReader<R>, BackupError> {
         let first = read_meta(&mut file, 0, 0, len_bytes);
 
-        // The second meta page begins one page into the file. If the first is corrupt, the page size is unknown, so try each.
-        let may_be_size = |size: &u64| first.as_ref().ok().is_none_or(|meta_0| meta_0.page_bytes == *size);
+        // The second meta page begins one page into the file. If the first is corrupt, the page
+        // size is unknown, so try each.
+        let may_be_size =
+            |size: &u64| first.as_ref().ok().is_none_or(|meta_0| meta_0.page_bytes == *size);
         let offsets = PAGE_SIZES.into_iter().filter(may_be_size);
         let second = offsets.map(|at| read_meta(&mut file, 1, at, len_bytes)).reduce(Result::or);
 
-        let (meta, has_corrupt_meta) = match (first, second.expect("a meta page has a known size")) {
+        let (meta, has_corrupt_meta) = match (first, second.expect("a meta page has a known size"))
+        {
             (Ok(first), Ok(second)) if second.transaction > first.transaction => (second, false),
             (Ok(first), Ok(_)) => (first, false),
             // A crash can tear one of the meta pages. bbolt then uses the other.
-            (Ok(meta), Err(BackupError::InvalidPage(..))) | (Err(BackupError::InvalidPage(..)), Ok(meta)) => (meta, true),
+            (Ok(meta), Err(BackupError::InvalidPage(..)))
+            | (Err(BackupError::InvalidPage(..)), Ok(meta)) => (meta, true),
             (Err(error), _) | (_, Err(error)) => return Err(error),
         };
 
@@ -127,17 +137,26 @@ impl<R: Read + Seek> BoltReader<R> {
         Ok(None)
     }
 
-    /// Returns the next key of a bucket and its value. Both are slices of their node's buffer, and keep it allocated.
-    pub(crate) fn next(&mut self, cursor: &mut BoltCursor) -> Result<Option<(Bytes, Bytes)>, BackupError> {
+    /// Returns the next key of a bucket and its value. Both are slices of their node's buffer, and
+    /// keep it allocated.
+    pub(crate) fn next(
+        &mut self,
+        cursor: &mut BoltCursor,
+    ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
         match self.next_element(cursor)? {
             None => Ok(None),
             Some((_, key, ElementTarget::Value(value))) => Ok(Some((key, value))),
-            Some((page, ..)) => Err(BackupError::InvalidPage(page, "has a bucket in place of a value")),
+            Some((page, ..)) => {
+                Err(BackupError::InvalidPage(page, "has a bucket in place of a value"))
+            }
         }
     }
 
     /// Returns the last key of a bucket and its value.
-    pub(crate) fn last(&mut self, mut cursor: BoltCursor) -> Result<Option<(Bytes, Bytes)>, BackupError> {
+    pub(crate) fn last(
+        &mut self,
+        mut cursor: BoltCursor,
+    ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
         loop {
             match cursor.path.last_mut().and_then(|node| node.elements.next_back()) {
                 Some((_, ElementTarget::Child(child))) => self.descend(&mut cursor, child)?,
@@ -148,7 +167,10 @@ impl<R: Read + Seek> BoltReader<R> {
     }
 
     /// Returns the next element of a leaf, and its page.
-    fn next_element(&mut self, cursor: &mut BoltCursor) -> Result<Option<(u64, Bytes, ElementTarget)>, BackupError> {
+    fn next_element(
+        &mut self,
+        cursor: &mut BoltCursor,
+    ) -> Result<Option<(u64, Bytes, ElementTarget)>, BackupError> {
         while let Some(node) = cursor.path.last_mut() {
             let Some((key, target)) = node.elements.next() else {
                 cursor.path.pop();
@@ -173,7 +195,10 @@ impl<R: Read + Seek> BoltReader<R> {
     fn descend(&mut self, cursor: &mut BoltCursor, page: u64) -> Result<(), BackupError> {
         let BoltMeta { page_bytes, page_count: pages, .. } = self.meta;
         if !(2..pages).contains(&page) {
-            return Err(BackupError::InvalidPage(page, "is in a tree, but not among the data pages"));
+            return Err(BackupError::InvalidPage(
+                page,
+                "is in a tree, but not among the data pages",
+            ));
         }
 
         let mut bytes = vec![0; page_bytes as usize];
@@ -215,12 +240,14 @@ impl BoltCursor {
 
 impl CursorNode {
     fn parse(page: u64, bytes: &Bytes) -> Result<CursorNode, BackupError> {
-        let elements = parse_elements(bytes).ok_or(BackupError::InvalidPage(page, "is no valid node"))?;
+        let elements =
+            parse_elements(bytes).ok_or(BackupError::InvalidPage(page, "is no valid node"))?;
         Ok(CursorNode { page, elements: elements.into_iter() })
     }
 }
 
-/// Parses the elements of a node, or returns `None` if it is malformed. bbolt writes the keys and values without gaps, directly after the table of elements.
+/// Parses the elements of a node, or returns `None` if it is malformed. bbolt writes the keys and
+/// values without gaps, directly after the table of elements.
 fn parse_elements(node: &Bytes) -> Option<Vec<(Bytes, ElementTarget)>> {
     let mut header = node.get(size_of::<u64>()..HEADER_BYTES)?;
     let kind = header.get_u16_le();
@@ -300,7 +327,8 @@ mod tests {
 
     use super::*;
 
-    /// Encodes a node from keys and their child pages, or from keys and their values if it is a leaf.
+    /// Encodes a node from keys and their child pages, or from keys and their values if it is a
+    /// leaf.
     fn node(id: u64, kind: u16, elements: &[(&str, u64)]) -> Vec<u8> {
         let mut page = id.to_le_bytes().to_vec();
         let mut data = Vec::new();
@@ -355,7 +383,8 @@ mod tests {
 
     #[test]
     fn a_malformed_tree_is_rejected() {
-        // Both children of each branch are the same page, so each level doubles the number of paths to the empty leaf.
+        // Both children of each branch are the same page, so each level doubles the number of paths
+        // to the empty leaf.
         let level = |id| node(id, BRANCH, &[("a", id + 1), ("b", id + 1)]);
         let shared: Vec<_> = (3..40).map(level).chain([node(40, LEAF, &[])]).collect();
         for (nodes, cause) in [

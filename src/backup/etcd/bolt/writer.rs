@@ -1,6 +1,8 @@
 //! Writes a bbolt file, the database of etcd, from front to back.
 //!
-//! The first two pages state the number of pages, but a stream cannot seek back to fill that in. So the caller passes all records twice: first to a writer that only counts pages, and then to one that is given the size. Each node is written after its children, and the root is the last page.
+//! The first two pages state the number of pages, but a stream cannot seek back to fill that in. So
+//! the caller passes all records twice: first to a writer that only counts pages, and then to one
+//! that is given the size. Each node is written after its children, and the root is the last page.
 
 use bytes::{BufMut, Bytes};
 
@@ -16,7 +18,8 @@ const MAX_CHILDREN: usize = 112;
 /// The number of pages at the start of the file: two meta pages and the free list.
 const FIRST_PAGES: u64 = 3;
 
-/// Writes a bbolt file sequentially. The caller must add the buckets in the order of their names, and the records of each bucket in the order of their keys.
+/// Writes a bbolt file sequentially. The caller must add the buckets in the order of their names,
+/// and the records of each bucket in the order of their keys.
 #[derive(Debug)]
 pub(crate) struct BoltWriter {
     /// The output that the caller has not taken yet. `None` if the writer only counts pages.
@@ -41,7 +44,8 @@ struct NodeBuilder {
 }
 
 impl BoltWriter {
-    /// Begins a file of `len_bytes`. With `None`, the writer produces no output and only counts pages.
+    /// Begins a file of `len_bytes`. With `None`, the writer produces no output and only counts
+    /// pages.
     #[must_use]
     pub(crate) fn new(len_bytes: Option<u64>) -> BoltWriter {
         let (leaf, root) = Default::default();
@@ -80,7 +84,8 @@ impl BoltWriter {
         // Build the tree from the leaves up, until a single root is left.
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
-            // bbolt cannot delete keys below a branch that has only one child, so divide the children evenly among the branches.
+            // bbolt cannot delete keys below a branch that has only one child, so divide the
+            // children evenly among the branches.
             let len = level.len();
             let count = level.len().div_ceil(MAX_CHILDREN);
             let children = |at: usize| &level[at * len / count..(at + 1) * len / count];
@@ -168,7 +173,9 @@ fn first_pages(pages: u64) -> Vec<u8> {
     for page in 0..2 {
         put_header(&mut out, page, META, 0, 1);
         [MAGIC, VERSION, PAGE_BYTES as u32, 0].into_iter().for_each(|field| out.put_u32_le(field));
-        [pages - 1, 0, FIRST_PAGES - 1, pages, page].into_iter().for_each(|field| out.put_u64_le(field));
+        [pages - 1, 0, FIRST_PAGES - 1, pages, page]
+            .into_iter()
+            .for_each(|field| out.put_u64_le(field));
         out.put_u64_le(fnv1a(&out[out.len() - META_BYTES..]));
         out.resize(out.len().next_multiple_of(PAGE_BYTES), 0);
     }

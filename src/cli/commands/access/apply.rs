@@ -1,6 +1,9 @@
 //! Makes the users, roles and quotas of a cluster match a file: `mokv auth apply`.
 //!
-//! The command is idempotent: a second run changes nothing and revokes no token. Setting a password revokes the user's tokens, so the command first logs in with each password to test whether it is already set. While access control is off, every login succeeds and cannot test a password. Each run then deletes the users that have a `password-file`, and adds them again.
+//! The command is idempotent: a second run changes nothing and revokes no token. Setting a password
+//! revokes the user's tokens, so the command first logs in with each password to test whether it is
+//! already set. While access control is off, every login succeeds and cannot test a password. Each
+//! run then deletes the users that have a `password-file`, and adds them again.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,11 +16,11 @@ use serde_json::json;
 
 use super::change::{self, AuthChangeRequest};
 use super::permission::RolePermission;
-use super::yaml_path::PolicyError;
 use super::plan::{self, ClusterAuthState};
 use super::policy::{self, AuthPolicy};
-use crate::cli::client::ClientArgs;
+use super::yaml_path::PolicyError;
 use crate::cli::bulk::request_window::CallLimiter;
+use crate::cli::client::ClientArgs;
 use crate::cli::commands::quota;
 use crate::cli::exit::{CliError, print_stderr, warning};
 use crate::cli::file::directory_of;
@@ -64,7 +67,8 @@ pub(crate) struct ApplyArgs {
 
 pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
-    let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", display_name(&args.file)));
+    let invalid =
+        |problem: String| CliError::Usage(format!("{}: {problem}", display_name(&args.file)));
     let text = crate::text::read(&args.file).map_err(|error| invalid(error.to_string()))?;
     let with_line_number = |error: PolicyError| invalid(error.describe(&text));
     let read_password = |name: &str| {
@@ -92,10 +96,16 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
     })
 }
 
-/// Reports the access that remains although the file does not grant it: users and roles that the file does not list, and an `enabled: false` that leaves access control as it is.
+/// Reports the access that remains although the file does not grant it: users and roles that the
+/// file does not list, and an `enabled: false` that leaves access control as it is.
 ///
-/// Without this report, the operator would read `nothing to change` as proof that the cluster equals the file. These differences are not errors, because several files may share a cluster.
-fn report_remaining_access(policy: &AuthPolicy, cluster_state: &ClusterAuthState, client: &ClientArgs) {
+/// Without this report, the operator would read `nothing to change` as proof that the cluster
+/// equals the file. These differences are not errors, because several files may share a cluster.
+fn report_remaining_access(
+    policy: &AuthPolicy,
+    cluster_state: &ClusterAuthState,
+    client: &ClientArgs,
+) {
     match (policy.enabled, cluster_state.is_enabled) {
         (Some(false), true) => {
             let disable = client.advice("auth disable");
@@ -108,8 +118,10 @@ fn report_remaining_access(policy: &AuthPolicy, cluster_state: &ClusterAuthState
     }
 
     let users = Vec::from_iter(&cluster_state.unlisted_users);
-    let roles =
-        cluster_state.roles.keys().filter(|role| *role != ROOT && !policy.roles.contains_key(*role));
+    let roles = cluster_state
+        .roles
+        .keys()
+        .filter(|role| *role != ROOT && !policy.roles.contains_key(*role));
     for (kind, delete, names) in
         [("user", "user delete", users), ("role", "role delete", roles.collect())]
     {
@@ -131,13 +143,17 @@ async fn execute_all(
     cluster_state: &ClusterAuthState,
     is_json: bool,
 ) -> Result<(), CliError> {
-    let last_permission_change = changes
-        .iter()
-        .rposition(|change| matches!(change, AuthChangeRequest::GrantPermission { .. } | AuthChangeRequest::RevokePermission { .. }));
+    let last_permission_change = changes.iter().rposition(|change| {
+        matches!(
+            change,
+            AuthChangeRequest::GrantPermission { .. } | AuthChangeRequest::RevokePermission { .. }
+        )
+    });
     let mut printed = Ok(());
 
     let mut execute_and_print = async |change: AuthChangeRequest, login: &mut AdminLogin<'_>| {
-        let executed = login.call_as_admin(async |client| execute(change.clone(), client, cluster_state).await);
+        let executed = login
+            .call_as_admin(async |client| execute(change.clone(), client, cluster_state).await);
         executed.await.inspect_err(|_| {
             print_stderr(&format!(
                 "mokv: stopped at `{change}`; earlier changes stay, and the command can be repeated"
@@ -154,7 +170,9 @@ async fn execute_all(
     for (index, change) in changes.into_iter().enumerate() {
         execute_and_print(change, login).await?;
 
-        // If two ranges begin at the same key, etcd may add a permission instead of replacing the old one. So read the roles again after the last permission change, and revoke and grant again only those ranges that still have too much access.
+        // If two ranges begin at the same key, etcd may add a permission instead of replacing the
+        // old one. So read the roles again after the last permission change, and revoke and grant
+        // again only those ranges that still have too much access.
         if Some(index) == last_permission_change {
             let policy = login.policy;
             let roles = read_roles(login.ensure_admin().await?, policy).await?;
@@ -167,8 +185,13 @@ async fn execute_all(
     printed
 }
 
-/// Executes one change, with two special cases that avoid users with `no_password`. The server silently ignores a password that is later set for such a user.
-async fn execute(change: AuthChangeRequest, client: &Client, cluster_state: &ClusterAuthState) -> Result<(), CliError> {
+/// Executes one change, with two special cases that avoid users with `no_password`. The server
+/// silently ignores a password that is later set for such a user.
+async fn execute(
+    change: AuthChangeRequest,
+    client: &Client,
+    cluster_state: &ClusterAuthState,
+) -> Result<(), CliError> {
     match change {
         // A random password is unusable too, but a later run can replace it.
         AuthChangeRequest::AddUser { user, password: None } => {
@@ -177,7 +200,8 @@ async fn execute(change: AuthChangeRequest, client: &Client, cluster_state: &Clu
             let password = Some(SecretText(BASE64.encode(random.expose())));
             AuthChangeRequest::AddUser { user, password }.execute(client).await
         }
-        // While access control is off, no login can test whether the user has `no_password`, so delete the user and add it again. That is safe, because no request depends on users then.
+        // While access control is off, no login can test whether the user has `no_password`, so
+        // delete the user and add it again. That is safe, because no request depends on users then.
         AuthChangeRequest::SetPassword { user, password } if !cluster_state.is_enabled => {
             AuthChangeRequest::DeleteUser { user: user.clone() }.execute(client).await?;
             AuthChangeRequest::AddUser { user: user.clone(), password: Some(password) }
@@ -201,7 +225,8 @@ fn print_change(change: &AuthChangeRequest, is_json: bool) -> Result<(), CliErro
     printer.finish()
 }
 
-/// Reads the users, roles and quotas of the cluster, and tests the policy's passwords by logging in.
+/// Reads the users, roles and quotas of the cluster, and tests the policy's passwords by logging
+/// in.
 async fn read_cluster(client: &Client, policy: &AuthPolicy) -> Result<ClusterAuthState, CliError> {
     let (is_enabled, _) = change::auth_status(client).await?;
     let roles = read_roles(client, policy).await?;
@@ -239,18 +264,22 @@ async fn read_roles(
         true => change::permissions_of(client, &name).await.map(|permissions| (name, permissions)),
         false => Ok((name, Vec::new())),
     };
-    let roles = CallLimiter::default().call_each(change::list_roles(client).await?, read_role).await?;
+    let roles =
+        CallLimiter::default().call_each(change::list_roles(client).await?, read_role).await?;
     Ok(roles.into_iter().collect())
 }
 
-/// The client that the run uses as an administrator, and the policy that supplies other credentials. The run may need those, because it can change the password or the roles of its own user.
+/// The client that the run uses as an administrator, and the policy that supplies other
+/// credentials. The run may need those, because it can change the password or the roles of its own
+/// user.
 struct AdminLogin<'a> {
     policy: &'a AuthPolicy,
     client: Client,
 }
 
 impl AdminLogin<'_> {
-    /// Runs `call` with the current client. If an earlier change has locked that user out, logs in as another administrator and repeats the call.
+    /// Runs `call` with the current client. If an earlier change has locked that user out, logs in
+    /// as another administrator and repeats the call.
     async fn call_as_admin(
         &mut self,
         call: impl AsyncFn(&Client) -> Result<(), CliError>,
@@ -265,7 +294,9 @@ impl AdminLogin<'_> {
         }
     }
 
-    /// Returns a client whose user has the role root. Keeps the current client if it qualifies, and otherwise tries the passwords of the administrators in the policy, starting with the user root.
+    /// Returns a client whose user has the role root. Keeps the current client if it qualifies, and
+    /// otherwise tries the passwords of the administrators in the policy, starting with the user
+    /// root.
     async fn ensure_admin(&mut self) -> Result<&Client, CliError> {
         let Some(rejection) = admin_rejection(&self.client).await? else { return Ok(&self.client) };
 
@@ -281,7 +312,8 @@ impl AdminLogin<'_> {
             }
         }
 
-        // No login worked. An unreadable `previous-password-file` may be the cause, so report it now.
+        // No login worked. An unreadable `previous-password-file` may be the cause, so report it
+        // now.
         for (_, user) in admins {
             if let Some(Err(problem)) = &user.previous_password {
                 print_stderr(&format!("mokv: {problem}"));
@@ -295,7 +327,8 @@ impl AdminLogin<'_> {
     }
 }
 
-/// Tests whether `client` is an administrator by listing the roles. Returns `None` if it is, and otherwise the error with which the cluster rejected the call.
+/// Tests whether `client` is an administrator by listing the roles. Returns `None` if it is, and
+/// otherwise the error with which the cluster rejected the call.
 async fn admin_rejection(client: &Client) -> Result<Option<Error>, Error> {
     match change::list_roles(client).await {
         Ok(_) => Ok(None),
@@ -304,7 +337,9 @@ async fn admin_rejection(client: &Client) -> Result<Option<Error>, Error> {
     }
 }
 
-/// Returns whether `error` may mean that the caller is not an administrator. This includes an invalid request, which is etcd's response if the common name of a client certificate is not a user.
+/// Returns whether `error` may mean that the caller is not an administrator. This includes an
+/// invalid request, which is etcd's response if the common name of a client certificate is not a
+/// user.
 fn is_auth_error(error: &Error) -> bool {
     error.is_unauthenticated()
         || error.is_permission_denied()

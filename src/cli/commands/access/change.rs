@@ -1,23 +1,26 @@
-//! Describes a single change to users, roles or quotas, and wraps the etcd calls that make such changes and read the access control state.
+//! Describes a single change to users, roles or quotas, and wraps the etcd calls that make such
+//! changes and read the access control state.
 
 use std::fmt;
 
 use mokv_client::authpb::UserAddOptions;
 use mokv_client::{Client, Credentials, Error, etcdserverpb as pb};
 
-use super::permission::{RolePermission, PermissionRange};
+use super::permission::{PermissionRange, RolePermission};
 use crate::cli::commands::quota;
 use crate::cli::exit::CliError;
 use crate::cli::input::password::SecretText;
 use crate::cli::output::escape;
 use crate::cli::quoting::quote;
 
-/// One change to access control or to a quota. Its `Display` form is the line that `mokv auth apply` prints.
+/// One change to access control or to a quota. Its `Display` form is the line that
+/// `mokv auth apply` prints.
 #[derive(Clone, Debug)]
 pub(super) enum AuthChangeRequest {
     Enable,
     Disable,
-    /// Adds a user. If `password` is `None`, the user gets etcd's `no_password` option, and can never get a password later.
+    /// Adds a user. If `password` is `None`, the user gets etcd's `no_password` option, and can
+    /// never get a password later.
     AddUser {
         user: String,
         password: Option<SecretText>,
@@ -100,7 +103,9 @@ impl AuthChangeRequest {
                 let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end: end };
                 client.role_revoke_permission(request).await?;
             }
-            AuthChangeRequest::SetQuota { prefix, bytes } => quota::set(client, &prefix, bytes).await?,
+            AuthChangeRequest::SetQuota { prefix, bytes } => {
+                quota::set(client, &prefix, bytes).await?
+            }
         }
         Ok(())
     }
@@ -113,7 +118,9 @@ impl fmt::Display for AuthChangeRequest {
             AuthChangeRequest::Disable => return f.write_str("turn access control off"),
             AuthChangeRequest::AddUser { user, .. } => ("user", user, "add".to_owned()),
             AuthChangeRequest::DeleteUser { user } => ("user", user, "delete".to_owned()),
-            AuthChangeRequest::SetPassword { user, .. } => ("user", user, "set the password".to_owned()),
+            AuthChangeRequest::SetPassword { user, .. } => {
+                ("user", user, "set the password".to_owned())
+            }
             AuthChangeRequest::GrantRole { user, role } => {
                 ("user", user, format!("grant the role {}", escape(role.as_bytes())))
             }
@@ -122,10 +129,13 @@ impl fmt::Display for AuthChangeRequest {
             }
             AuthChangeRequest::AddRole { role } => ("role", role, "add".to_owned()),
             AuthChangeRequest::DeleteRole { role } => ("role", role, "delete".to_owned()),
-            AuthChangeRequest::GrantPermission { role, permission: RolePermission { access, range } } => {
-                ("role", role, format!("set {access} on {range}"))
+            AuthChangeRequest::GrantPermission {
+                role,
+                permission: RolePermission { access, range },
+            } => ("role", role, format!("set {access} on {range}")),
+            AuthChangeRequest::RevokePermission { role, range } => {
+                ("role", role, format!("revoke {range}"))
             }
-            AuthChangeRequest::RevokePermission { role, range } => ("role", role, format!("revoke {range}")),
             AuthChangeRequest::SetQuota { prefix, bytes } => {
                 ("quota", prefix, format!("set to {bytes} bytes"))
             }
@@ -142,7 +152,9 @@ async fn set_password(client: &Client, user: &str, password: &SecretText) -> Res
     };
     client.user_change_password(request).await?;
 
-    // The server accepts a new password for a `no_password` user and ignores it, so test it by logging in. Other login errors are dropped: the password was changed, and their text would claim that nothing was.
+    // The server accepts a new password for a `no_password` user and ignores it, so test it by
+    // logging in. Other login errors are dropped: the password was changed, and their text would
+    // claim that nothing was.
     if can_log_in(client, user, password).await == Ok(false) {
         return Err(CliError::Failed(format!(
             "the user {} was made with --no-password, and ignores the password; remove it with \
@@ -153,7 +165,8 @@ async fn set_password(client: &Client, user: &str, password: &SecretText) -> Res
     Ok(())
 }
 
-/// Returns whether the cluster accepts `password` for `user`. While access control is off, it accepts any password.
+/// Returns whether the cluster accepts `password` for `user`. While access control is off, it
+/// accepts any password.
 pub(super) async fn can_log_in(
     client: &Client,
     user: &str,
@@ -168,7 +181,8 @@ pub(super) async fn can_log_in(
 /// Returns whether access control is on, and the auth revision if the cluster reports one.
 pub(super) async fn auth_status(client: &Client) -> Result<(bool, Option<u64>), Error> {
     match client.auth_status(pb::AuthStatusRequest {}).await {
-        // etcd 3.4 has no `AuthStatus`. Log in with an empty user name instead: no such user exists, so the login succeeds only while access control is off.
+        // etcd 3.4 has no `AuthStatus`. Log in with an empty user name instead: no such user
+        // exists, so the login succeeds only while access control is off.
         Err(error) if error.is_unimplemented() => {
             Ok((!can_log_in(client, "", &SecretText(String::new())).await?, None))
         }
@@ -188,7 +202,10 @@ pub(super) async fn roles_of(client: &Client, user: &str) -> Result<Vec<String>,
     Ok(client.user_get(pb::AuthUserGetRequest { name: user.to_owned() }).await?.roles)
 }
 
-pub(super) async fn permissions_of(client: &Client, role: &str) -> Result<Vec<RolePermission>, Error> {
+pub(super) async fn permissions_of(
+    client: &Client,
+    role: &str,
+) -> Result<Vec<RolePermission>, Error> {
     let role = client.role_get(pb::AuthRoleGetRequest { role: role.to_owned() }).await?;
     Ok(role.perm.into_iter().map(RolePermission::from).collect())
 }

@@ -13,10 +13,10 @@
 mod apply;
 mod change;
 mod permission;
-mod yaml_path;
 mod plan;
 mod policy;
 mod verbs;
+mod yaml_path;
 
 #[cfg(feature = "fuzz")]
 pub use policy::check;

@@ -1,4 +1,5 @@
-//! Defines a role's permission, which is a range of keys and an access level, and converts it to and from etcd's messages.
+//! Defines a role's permission, which is a range of keys and an access level, and converts it to
+//! and from etcd's messages.
 
 use std::fmt;
 
@@ -40,7 +41,8 @@ pub(super) enum RangeExtent<'a> {
 }
 
 impl PermissionRange {
-    /// Builds the range that starts at `key`. Fails if it is empty, or if a bound is longer than a key may be.
+    /// Builds the range that starts at `key`. Fails if it is empty, or if a bound is longer than a
+    /// key may be.
     pub(super) fn new(key: &str, extent: RangeExtent<'_>) -> Result<PermissionRange, String> {
         let keys = match extent {
             RangeExtent::SingleKey if key.is_empty() => {
@@ -92,7 +94,10 @@ impl From<authpb::Permission> for RolePermission {
             Type::Write => PermissionAccess::Write,
             Type::Readwrite => PermissionAccess::Readwrite,
         };
-        RolePermission { access, range: PermissionRange { key: message.key, end: message.range_end } }
+        RolePermission {
+            access,
+            range: PermissionRange { key: message.key, end: message.range_end },
+        }
     }
 }
 

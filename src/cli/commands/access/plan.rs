@@ -1,36 +1,47 @@
-//! Plans the changes that make a cluster's users, roles and quotas match the policy file of `mokv auth apply`.
+//! Plans the changes that make a cluster's users, roles and quotas match the policy file of
+//! `mokv auth apply`.
 //!
-//! The order of the changes keeps each intermediate state safe. Quotas come first, so that a new user cannot write before its quota exists. All grants precede all revocations, so a user never loses access that it has both before and after. Access control is turned on last. If a run is interrupted, a new plan from the intermediate state reaches the same result.
+//! The order of the changes keeps each intermediate state safe. Quotas come first, so that a new
+//! user cannot write before its quota exists. All grants precede all revocations, so a user never
+//! loses access that it has both before and after. Access control is turned on last. If a run is
+//! interrupted, a new plan from the intermediate state reaches the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::change::AuthChangeRequest;
-use super::permission::{PermissionAccess, RolePermission, PermissionRange};
-use super::yaml_path::{PolicyError, YamlPath};
+use super::permission::{PermissionAccess, PermissionRange, RolePermission};
 use super::policy::AuthPolicy;
+use super::yaml_path::{PolicyError, YamlPath};
 use crate::cli::quoting::quote;
 use crate::server::ROOT;
 
-/// The cluster's current users, roles and quotas, as far as they are needed for a comparison with a policy.
+/// The cluster's current users, roles and quotas, as far as they are needed for a comparison with a
+/// policy.
 #[derive(Default)]
 pub(super) struct ClusterAuthState {
     pub(super) is_enabled: bool,
-    /// All roles of the cluster. The permissions are filled in only for the roles that the policy lists.
+    /// All roles of the cluster. The permissions are filled in only for the roles that the policy
+    /// lists.
     pub(super) roles: BTreeMap<String, Vec<RolePermission>>,
     /// The users of the policy that already exist in the cluster, with their current roles.
     pub(super) users: BTreeMap<String, BTreeSet<String>>,
     /// The users of the cluster that the policy does not list.
     pub(super) unlisted_users: Vec<String>,
-    /// The users whose password already equals the one in the policy, as a successful login has shown.
+    /// The users whose password already equals the one in the policy, as a successful login has
+    /// shown.
     pub(super) verified_users: BTreeSet<String>,
     /// The quotas in bytes, by prefix. They are read only if the policy has quotas.
     pub(super) quotas: BTreeMap<Bytes, u64>,
 }
 
-/// Returns the changes that make the cluster match `policy`, in the order in which they must be executed.
-pub(super) fn plan(policy: &AuthPolicy, cluster_state: &ClusterAuthState) -> Result<Vec<AuthChangeRequest>, PolicyError> {
+/// Returns the changes that make the cluster match `policy`, in the order in which they must be
+/// executed.
+pub(super) fn plan(
+    policy: &AuthPolicy,
+    cluster_state: &ClusterAuthState,
+) -> Result<Vec<AuthChangeRequest>, PolicyError> {
     let (mut grants, mut revocations) = plan_role_changes(policy, &cluster_state.roles);
     for (name, wanted) in &policy.users {
         let user = || name.clone();
@@ -62,18 +73,22 @@ pub(super) fn plan(policy: &AuthPolicy, cluster_state: &ClusterAuthState) -> Res
         }
     }
 
-    // Revoke the role root last: the caller may be one of the users that lose it, and could then make no further change.
-    revocations
-        .sort_by_key(|change| matches!(change, AuthChangeRequest::RevokeRole { role, .. } if role == ROOT));
+    // Revoke the role root last: the caller may be one of the users that lose it, and could then
+    // make no further change.
+    revocations.sort_by_key(
+        |change| matches!(change, AuthChangeRequest::RevokeRole { role, .. } if role == ROOT),
+    );
 
     let quotas = policy
         .quotas
         .iter()
         .filter(|(prefix, bytes)| cluster_state.quotas.get(prefix.as_bytes()) != Some(bytes));
-    let quotas = quotas.map(|(prefix, &bytes)| AuthChangeRequest::SetQuota { prefix: prefix.clone(), bytes });
+    let quotas = quotas
+        .map(|(prefix, &bytes)| AuthChangeRequest::SetQuota { prefix: prefix.clone(), bytes });
     let mut changes = [quotas.collect(), grants, revocations].concat();
 
-    // Users and roles protect nothing while access control is off, but turning it on by default could lock clients out. So the file must say which of the two it wants.
+    // Users and roles protect nothing while access control is off, but turning it on by default
+    // could lock clients out. So the file must say which of the two it wants.
     if policy.enabled.is_none() && !cluster_state.is_enabled && !policy.has_only_quotas() {
         return Err(YamlPath::default().error(
             "access control is off, so all keys would stay open; nothing was changed; add `enabled: true` \
@@ -82,7 +97,8 @@ pub(super) fn plan(policy: &AuthPolicy, cluster_state: &ClusterAuthState) -> Res
     }
 
     if policy.enabled == Some(true) && !cluster_state.is_enabled {
-        // No call shows whether root could log in with an unknown password or with a certificate. So access control is turned on only if the file sets root's password.
+        // No call shows whether root could log in with an unknown password or with a certificate.
+        // So access control is turned on only if the file sets root's password.
         if policy.users.get(ROOT).is_none_or(|root| root.password.is_none()) {
             let problem = "root might be locked out; add the user root with a password-file";
             return Err(YamlPath::default().join("enabled").error(problem));
@@ -92,7 +108,8 @@ pub(super) fn plan(policy: &AuthPolicy, cluster_state: &ClusterAuthState) -> Res
     Ok(changes)
 }
 
-/// Returns two lists of changes for the roles of `policy`: those that add access, and those that remove access.
+/// Returns two lists of changes for the roles of `policy`: those that add access, and those that
+/// remove access.
 pub(super) fn plan_role_changes(
     policy: &AuthPolicy,
     current_roles: &BTreeMap<String, Vec<RolePermission>>,
@@ -103,9 +120,13 @@ pub(super) fn plan_role_changes(
         if !current_roles.contains_key(role) {
             grants.push(AuthChangeRequest::AddRole { role: role.clone() });
         }
-        let revoke = |range: &PermissionRange| AuthChangeRequest::RevokePermission { role: role.clone(), range: range.clone() };
+        let revoke = |range: &PermissionRange| AuthChangeRequest::RevokePermission {
+            role: role.clone(),
+            range: range.clone(),
+        };
 
-        // etcd can hold several permissions for one range, so collect them all. A grant replaces only one of them; only a revocation removes them all.
+        // etcd can hold several permissions for one range, so collect them all. A grant replaces
+        // only one of them; only a revocation removes them all.
         let mut current_access: BTreeMap<&PermissionRange, Vec<PermissionAccess>> = BTreeMap::new();
         for RolePermission { access, range } in current_roles.get(role).into_iter().flatten() {
             current_access.entry(range).or_default().push(*access);
@@ -118,7 +139,9 @@ pub(super) fn plan_role_changes(
             };
 
             let entries = current_access.remove(range).unwrap_or_default();
-            // Widen the access to the union of old and new first, and narrow it later with the revocations. A change from read to write thus never leaves the role without access in between.
+            // Widen the access to the union of old and new first, and narrow it later with the
+            // revocations. A change from read to write thus never leaves the role without access in
+            // between.
             let before = entries.iter().copied().reduce(PermissionAccess::union);
             let combined = before.map_or(access, |before| before.union(access));
             if before != Some(combined) {
@@ -151,8 +174,10 @@ mod tests {
 
     #[test]
     fn access_that_moves_to_another_role_is_granted_before_it_is_revoked() {
-        let held =
-            |key| RolePermission { access: PermissionAccess::Read, range: PermissionRange::new(key, RangeExtent::SingleKey).unwrap() };
+        let held = |key| RolePermission {
+            access: PermissionAccess::Read,
+            range: PermissionRange::new(key, RangeExtent::SingleKey).unwrap(),
+        };
         let present = ClusterAuthState {
             roles: [("a".into(), vec![held("k"), held("l")]), ("x".into(), vec![])].into(),
             users: [("ann".into(), ["a", "root", "x"].map(String::from).into())].into(),
@@ -186,7 +211,10 @@ mod tests {
     fn only_turning_access_control_on_needs_the_password_of_root() {
         for text in ["enabled: true", "enabled: true\nusers: {root: }"] {
             assert!(lines(text, &ClusterAuthState::default()).unwrap_err().contains("locked out"));
-            assert!(lines(text, &ClusterAuthState { is_enabled: true, ..ClusterAuthState::default() }).is_ok());
+            assert!(
+                lines(text, &ClusterAuthState { is_enabled: true, ..ClusterAuthState::default() })
+                    .is_ok()
+            );
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum;
 
-use super::permission::{PermissionAccess, RangeExtent, RolePermission, PermissionRange};
+use super::permission::{PermissionAccess, PermissionRange, RangeExtent, RolePermission};
 use super::yaml_path::{PolicyError, YamlPath};
 use crate::cli::commands::quota;
 use crate::cli::config::yaml::{self, YamlNode, YamlScalar, YamlScalarType};
@@ -34,7 +34,9 @@ impl AuthPolicy {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct PolicyUser {
     pub(super) password: Option<SecretText>,
-    /// The password from `previous-password-file`. It is used only to log in before the new password is set. A failure to read the file is stored here, and reported only if no login succeeds.
+    /// The password from `previous-password-file`. It is used only to log in before the new
+    /// password is set. A failure to read the file is stored here, and reported only if no login
+    /// succeeds.
     pub(super) previous_password: Option<Result<SecretText, String>>,
     pub(super) roles: BTreeSet<String>,
 }
@@ -54,7 +56,10 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<AuthPolicy, P
     let top = YamlValue { node: &YamlNode::Mapping(top), path };
     let [enabled, roles, users, quotas] = top.fields(["enabled", "roles", "users", "quotas"])?;
 
-    let mut policy = AuthPolicy { enabled: enabled.map(YamlValue::boolean).transpose()?, ..AuthPolicy::default() };
+    let mut policy = AuthPolicy {
+        enabled: enabled.map(YamlValue::boolean).transpose()?,
+        ..AuthPolicy::default()
+    };
 
     for (name, value) in roles.map(YamlValue::entries).transpose()?.unwrap_or_default() {
         if name == ROOT {
@@ -66,7 +71,9 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<AuthPolicy, P
         let path = value.path.clone();
         for item in value.items() {
             let RolePermission { access, range } = parse_permission(item)?;
-            role.entry(range).and_modify(|existing| *existing = existing.union(access)).or_insert(access);
+            role.entry(range)
+                .and_modify(|existing| *existing = existing.union(access))
+                .or_insert(access);
         }
         check_role_size(name, role.keys().map(|range| range.key.len() + range.end.len()))
             .map_err(|problem| path.error(problem))?;
@@ -103,8 +110,8 @@ fn parse_permission(value: YamlValue<'_>) -> Result<RolePermission, PolicyError>
 
     let access_hint = "give `access` as read, write or readwrite";
     let access = access.ok_or_else(|| path.error(access_hint))?;
-    let access =
-        PermissionAccess::from_str(access.text()?, true).map_err(|_| access.path.error(access_hint))?;
+    let access = PermissionAccess::from_str(access.text()?, true)
+        .map_err(|_| access.path.error(access_hint))?;
 
     let (first, extent) = match (prefix, key, from_key, end) {
         (Some(prefix), None, None, None) => (prefix, RangeExtent::Prefix),
@@ -118,7 +125,11 @@ fn parse_permission(value: YamlValue<'_>) -> Result<RolePermission, PolicyError>
     Ok(RolePermission { access, range })
 }
 
-fn parse_user(name: &str, value: YamlValue<'_>, read: ReadPassword<'_>) -> Result<PolicyUser, PolicyError> {
+fn parse_user(
+    name: &str,
+    value: YamlValue<'_>,
+    read: ReadPassword<'_>,
+) -> Result<PolicyUser, PolicyError> {
     let [file, previous, roles] =
         value.fields(["password-file", "previous-password-file", "roles"])?;
     let mut user = PolicyUser::default();
@@ -148,7 +159,8 @@ struct YamlValue<'a> {
 }
 
 impl<'a> YamlValue<'a> {
-    /// Returns a scalar exactly as it is written. A missing value is an error and not an empty string, because an empty prefix would cover all keys.
+    /// Returns a scalar exactly as it is written. A missing value is an error and not an empty
+    /// string, because an empty prefix would cover all keys.
     fn text(&self) -> Result<&'a str, PolicyError> {
         let is_special_space = |last: char| last.is_whitespace() && !last.is_ascii();
         match self.node {
@@ -168,7 +180,8 @@ impl<'a> YamlValue<'a> {
         }
     }
 
-    /// Returns the items of a list. A value that is not a list counts as a list of one item, and a missing value as an empty list.
+    /// Returns the items of a list. A value that is not a list counts as a list of one item, and a
+    /// missing value as an empty list.
     fn items(self) -> Vec<YamlValue<'a>> {
         match self.node {
             YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => Vec::new(),
@@ -180,11 +193,14 @@ impl<'a> YamlValue<'a> {
         }
     }
 
-    /// Returns the entries of a mapping by name. Rejects a name that is empty, too long or repeated.
+    /// Returns the entries of a mapping by name. Rejects a name that is empty, too long or
+    /// repeated.
     fn entries(self) -> Result<BTreeMap<&'a str, YamlValue<'a>>, PolicyError> {
         let mapping = match self.node {
             YamlNode::Mapping(mapping) => mapping,
-            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => return Ok(BTreeMap::new()),
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => {
+                return Ok(BTreeMap::new());
+            }
             other => {
                 return Err(self
                     .path
@@ -206,8 +222,12 @@ impl<'a> YamlValue<'a> {
         Ok(entries)
     }
 
-    /// Returns the value of each field in `names`, in that order. Fails if the mapping has any other field.
-    fn fields<const N: usize>(self, names: [&str; N]) -> Result<[Option<YamlValue<'a>>; N], PolicyError> {
+    /// Returns the value of each field in `names`, in that order. Fails if the mapping has any
+    /// other field.
+    fn fields<const N: usize>(
+        self,
+        names: [&str; N],
+    ) -> Result<[Option<YamlValue<'a>>; N], PolicyError> {
         let mut entries = self.entries()?;
         let fields = names.map(|name| entries.remove(name));
         match entries.into_values().next() {

@@ -1,4 +1,5 @@
-//! Implements `mokv user`, `mokv role` and `mokv auth`. The subcommands that make a single change use the same verbs, arguments and confirmation messages as etcdctl.
+//! Implements `mokv user`, `mokv role` and `mokv auth`. The subcommands that make a single change
+//! use the same verbs, arguments and confirmation messages as etcdctl.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use serde_json::json;
 
 use super::apply::{self, ApplyArgs};
 use super::change::{self, AuthChangeRequest};
-use super::permission::{PermissionAccess, RangeExtent, RolePermission, PermissionRange};
+use super::permission::{PermissionAccess, PermissionRange, RangeExtent, RolePermission};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, usage};
 use crate::cli::input::password::{self, SecretText};
@@ -185,7 +186,8 @@ pub(crate) struct PermissionRangeArgs {
 }
 
 impl NewPasswordArgs {
-    /// Reads the new password from a flag, a file, stdin or a terminal prompt, in this order of precedence.
+    /// Reads the new password from a flag, a file, stdin or a terminal prompt, in this order of
+    /// precedence.
     fn read(self, user: &str) -> Result<SecretText, String> {
         if let Some(SecretText(given)) = self.new_user_password {
             return password::check_new(given);
@@ -197,7 +199,8 @@ impl NewPasswordArgs {
             return password::from_stdin();
         }
 
-        let first = password::prompt_terminal(&format!("New password of {}: ", display_name(user)))?;
+        let first =
+            password::prompt_terminal(&format!("New password of {}: ", display_name(user)))?;
         if first != password::prompt_terminal("Repeat it: ")? {
             return Err("the passwords differ; nothing was changed".to_owned());
         }
@@ -215,14 +218,16 @@ impl PermissionRangeArgs {
             None | Some("") => RangeExtent::SingleKey,
             Some(end) => RangeExtent::Before(end),
         };
-        PermissionRange::new(self.key.as_deref().unwrap_or_default(), extent).map_err(CliError::Usage)
+        PermissionRange::new(self.key.as_deref().unwrap_or_default(), extent)
+            .map_err(CliError::Usage)
     }
 }
 
 pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
     match command {
         UserCommand::Add { name: SecretText(name), no_password, new, client } => {
-            let has_password_flag = new.new_password_file.is_some() || new.new_user_password.is_some();
+            let has_password_flag =
+                new.new_password_file.is_some() || new.new_user_password.is_some();
             let (user, password) = match name.split_once(':') {
                 _ if no_password => (&*name, None),
                 Some((user, given)) if !has_password_flag => {
@@ -230,12 +235,16 @@ pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
                 }
                 _ => (&*name, Some(new.read(&name))),
             };
-            // Check for an empty name here. The server rejects it with an error that reads as if the caller's own login had failed.
+            // Check for an empty name here. The server rejects it with an error that reads as if
+            // the caller's own login had failed.
             if user.is_empty() {
                 return Err(CliError::Usage("the name of the new user is empty".to_owned()));
             }
             let password = password.transpose().map_err(CliError::Usage)?;
-            execute_and_confirm(&client, AuthChangeRequest::AddUser { user: user.to_owned(), password })
+            execute_and_confirm(
+                &client,
+                AuthChangeRequest::AddUser { user: user.to_owned(), password },
+            )
         }
         UserCommand::Delete(NamedArgs { name, client }) => {
             execute_and_confirm(&client, AuthChangeRequest::DeleteUser { user: name })
@@ -264,7 +273,9 @@ pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
 
 pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
     match command {
-        RoleCommand::Add(NamedArgs { name, client }) => execute_and_confirm(&client, AuthChangeRequest::AddRole { role: name }),
+        RoleCommand::Add(NamedArgs { name, client }) => {
+            execute_and_confirm(&client, AuthChangeRequest::AddRole { role: name })
+        }
         RoleCommand::Delete(NamedArgs { name, client }) => {
             execute_and_confirm(&client, AuthChangeRequest::DeleteRole { role: name })
         }
@@ -273,7 +284,8 @@ pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
         }
         RoleCommand::List(client) => print_names(&client, "ROLE", change::list_roles),
         RoleCommand::GrantPermission { role, access, keys, client } => {
-            // Reject an empty key. It usually comes from an unset shell variable, and with `--prefix` it would grant access to all keys.
+            // Reject an empty key. It usually comes from an unset shell variable, and with
+            // `--prefix` it would grant access to all keys.
             if keys.key.as_deref() == Some("") {
                 let grant = client.advice("role grant-permission").operand(&role);
                 let all = grant.operand(access.to_string()).flag("all");
@@ -283,9 +295,10 @@ pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
             let permission = RolePermission { access, range: keys.range()? };
             execute_and_confirm(&client, AuthChangeRequest::GrantPermission { role, permission })
         }
-        RoleCommand::RevokePermission { role, keys, client } => {
-            execute_and_confirm(&client, AuthChangeRequest::RevokePermission { role, range: keys.range()? })
-        }
+        RoleCommand::RevokePermission { role, keys, client } => execute_and_confirm(
+            &client,
+            AuthChangeRequest::RevokePermission { role, range: keys.range()? },
+        ),
     }
 }
 
@@ -327,13 +340,16 @@ fn execute_and_confirm(args: &ClientArgs, change: AuthChangeRequest) -> Result<(
     })
 }
 
-/// Grants the role root to the user root, as `etcdctl auth enable` does. Fails if that user does not exist.
+/// Grants the role root to the user root, as `etcdctl auth enable` does. Fails if that user does
+/// not exist.
 async fn prepare_root(client: &Client, args: &ClientArgs) -> Result<(), CliError> {
     if !change::list_users(client).await?.iter().any(|user| user == ROOT) {
         let add = args.advice("user add").operand(ROOT);
         return Err(CliError::Failed(format!("access control needs the user root; run `{add}`")));
     }
-    AuthChangeRequest::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }.execute(client).await
+    AuthChangeRequest::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }
+        .execute(client)
+        .await
 }
 
 fn confirmation(change: &AuthChangeRequest) -> String {
@@ -343,11 +359,16 @@ fn confirmation(change: &AuthChangeRequest) -> String {
         AuthChangeRequest::AddUser { user, .. } => format!("User {user} created"),
         AuthChangeRequest::DeleteUser { user } => format!("User {user} deleted"),
         AuthChangeRequest::SetPassword { .. } => "Password updated".to_owned(),
-        AuthChangeRequest::GrantRole { user, role } => format!("Role {role} is granted to user {user}"),
-        AuthChangeRequest::RevokeRole { user, role } => format!("Role {role} is revoked from user {user}"),
+        AuthChangeRequest::GrantRole { user, role } => {
+            format!("Role {role} is granted to user {user}")
+        }
+        AuthChangeRequest::RevokeRole { user, role } => {
+            format!("Role {role} is revoked from user {user}")
+        }
         AuthChangeRequest::AddRole { role } => format!("Role {role} created"),
         AuthChangeRequest::DeleteRole { role } => format!("Role {role} deleted"),
-        AuthChangeRequest::GrantPermission { role, .. } | AuthChangeRequest::RevokePermission { role, .. } => format!("Role {role} updated"),
+        AuthChangeRequest::GrantPermission { role, .. }
+        | AuthChangeRequest::RevokePermission { role, .. } => format!("Role {role} updated"),
         AuthChangeRequest::SetQuota { .. } => unreachable!("only `auth apply` makes this change"),
     }
 }
@@ -374,9 +395,11 @@ fn print_permissions(
         let mut rows = Vec::new();
         let mut objects = Vec::new();
         for role in read_roles(&client).await? {
-            // The role root always has access to all keys, and the cluster need not store it, so it is not looked up.
+            // The role root always has access to all keys, and the cluster need not store it, so it
+            // is not looked up.
             let permissions = if role == ROOT {
-                let range = PermissionRange::new("", RangeExtent::Prefix).expect("it is a valid range");
+                let range =
+                    PermissionRange::new("", RangeExtent::Prefix).expect("it is a valid range");
                 vec![RolePermission { access: PermissionAccess::Readwrite, range }]
             } else {
                 change::permissions_of(&client, &role).await?

@@ -15,7 +15,8 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// The estimated memory that a store uses per key version, in addition to the key prefix and the value.
+/// The estimated memory that a store uses per key version, in addition to the key prefix and the
+/// value.
 const VERSION_OVERHEAD_BYTES: u64 = 200;
 /// The maximum number of calls, and of bytes, in flight while the keys are first written.
 const MAX_FILL_IN_FLIGHT: (u64, u64) = (256, 8 << 20);
@@ -45,7 +46,8 @@ pub(super) struct BenchLoad {
     keys: u64,
     value: Bytes,
     random: RandomState,
-    /// The memory budget left for puts. It is tracked locally, because with large values the store could fill up between two polls of its usage.
+    /// The memory budget left for puts. It is tracked locally, because with large values the store
+    /// could fill up between two polls of its usage.
     remaining_bytes: AtomicU64,
     started_at: OnceLock<Instant>,
     started_call_count: AtomicU64,
@@ -71,7 +73,8 @@ impl BenchWorkload {
 
 impl BenchLoad {
     pub(super) fn new(prefix: String, keys: u64, value_bytes: usize, max_bytes: u64) -> BenchLoad {
-        let (random, started_at, started_call_count, success_count, stop, stopping) = Default::default();
+        let (random, started_at, started_call_count, success_count, stop, stopping) =
+            Default::default();
         let value = vec![b'v'; value_bytes].into();
         let remaining_bytes = max_bytes.into();
         BenchLoad {
@@ -88,12 +91,14 @@ impl BenchLoad {
         }
     }
 
-    /// Returns the estimated space that one put takes in the store. The factor of 1.5 allows for etcd's partly empty database pages.
+    /// Returns the estimated space that one put takes in the store. The factor of 1.5 allows for
+    /// etcd's partly empty database pages.
     pub(super) fn put_bytes(&self) -> u64 {
         VERSION_OVERHEAD_BYTES + (self.prefix.len() + self.value.len()) as u64 * 3 / 2
     }
 
-    /// Stops starting new calls. Calls in flight are not cancelled but awaited, so that no put lands after the keys are removed.
+    /// Stops starting new calls. Calls in flight are not cancelled but awaited, so that no put
+    /// lands after the keys are removed.
     pub(super) fn stop(&self, reason: BenchStopReason) {
         self.stop.get_or_init(|| reason);
         self.stopping.cancel();
@@ -126,7 +131,8 @@ impl BenchLoad {
         (0..tasks).map(fill).collect::<JoinSet<_>>().join_all().await;
     }
 
-    /// Makes calls in `tasks` tasks on this thread until `duration` is over. `rate` is the total of all threads, in calls per second.
+    /// Makes calls in `tasks` tasks on this thread until `duration` is over. `rate` is the total of
+    /// all threads, in calls per second.
     pub(super) async fn run(
         self: Arc<Self>,
         client: Client,
@@ -135,7 +141,8 @@ impl BenchLoad {
         duration: Duration,
         rate: Option<u32>,
     ) -> BenchStats {
-        // A first call connects and logs in, so that this is not measured. If it fails, the measured calls report the error.
+        // A first call connects and logs in, so that this is not measured. If it fails, the
+        // measured calls report the error.
         let _ = client.space().await;
 
         let stats = Rc::<RefCell<BenchStats>>::default();
@@ -150,8 +157,11 @@ impl BenchLoad {
                 loop {
                     let number = load.started_call_count.fetch_add(1, Relaxed);
                     let now = Instant::now();
-                    // With a rate, each call has a scheduled time. A late call is timed from then, to avoid coordinated omission.
-                    let mut timed_from = rate.map_or(now, |calls_per_second| started_at + Duration::from_secs(number) / calls_per_second);
+                    // With a rate, each call has a scheduled time. A late call is timed from then,
+                    // to avoid coordinated omission.
+                    let mut timed_from = rate.map_or(now, |calls_per_second| {
+                        started_at + Duration::from_secs(number) / calls_per_second
+                    });
                     if timed_from > now {
                         load.stopping.run_until_cancelled(sleep_until(timed_from.min(end))).await;
                         timed_from = Instant::now();
@@ -161,8 +171,8 @@ impl BenchLoad {
                         return;
                     }
 
-                    let is_put =
-                        workload == BenchWorkload::Put || workload == BenchWorkload::Mixed && number % 2 == 1;
+                    let is_put = workload == BenchWorkload::Put
+                        || workload == BenchWorkload::Mixed && number % 2 == 1;
                     let key = load.random.hash_one(number) % load.keys;
                     let Some(result) = load.call(&client, key, is_put).await else { return };
                     stats.borrow_mut().record(result, timed_from.elapsed());
@@ -171,7 +181,10 @@ impl BenchLoad {
         }
 
         local_tasks.await;
-        BenchStats { elapsed: self.started_at.get().map_or_default(Instant::elapsed), ..stats.take() }
+        BenchStats {
+            elapsed: self.started_at.get().map_or_default(Instant::elapsed),
+            ..stats.take()
+        }
     }
 
     /// Makes one call, unless the load has stopped.
@@ -199,7 +212,8 @@ impl BenchLoad {
             Err(error @ (Error::Invalid { .. } | Error::Other { .. })) => {
                 self.stop(BenchStopReason::Error(error.clone()));
             }
-            // The call may have failed without any I/O. Yield, or this task would spin and starve the others.
+            // The call may have failed without any I/O. Yield, or this task would spin and starve
+            // the others.
             Err(_) => tokio::task::yield_now().await,
         }
         Some(result)

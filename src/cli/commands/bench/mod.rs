@@ -13,7 +13,7 @@ use mokv_client::{Client, Keys, MAX_VALUE_BYTES, RangeRequest, Space};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use self::load::{BenchLoad, BenchStopReason, BenchStats, BenchWorkload};
+use self::load::{BenchLoad, BenchStats, BenchStopReason, BenchWorkload};
 use crate::cli::client::{ClientArgs, ClientConnector};
 use crate::cli::exit::{CliError, failed, note, print_stderr, warn_if_unoptimised, warning};
 use crate::cli::input::{confirm, values};
@@ -38,7 +38,8 @@ Output:
 
 /// How often progress is printed and the cluster's free space is checked.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of attempts to remove the benchmark's keys. An overloaded cluster may need several.
+/// The maximum number of attempts to remove the benchmark's keys. An overloaded cluster may need
+/// several.
 const MAX_REMOVAL_ATTEMPTS: usize = 5;
 const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 
@@ -113,7 +114,9 @@ impl BenchArgs {
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
     const YEAR: Duration = Duration::from_hours(365 * 24);
-    Some(values::time_limit(text)?).filter(|limit| *limit <= YEAR).ok_or("give at most 365d".to_owned())
+    Some(values::time_limit(text)?)
+        .filter(|limit| *limit <= YEAR)
+        .ok_or("give at most 365d".to_owned())
 }
 
 fn parse_value_size(text: &str) -> Result<usize, String> {
@@ -173,7 +176,8 @@ let free = HumanBytes(free_bytes);
     })
 }
 
-/// Returns whether the cluster has any keys. Assumes that it does if the user lacks the permission to count them.
+/// Returns whether the cluster has any keys. Assumes that it does if the user lacks the permission
+/// to count them.
 async fn has_keys(client: &Client) -> Result<bool, CliError> {
     match client.range(RangeRequest::new(Keys::prefix("")).count_only()).await {
         Err(error) if error.is_permission_denied() => Ok(true),
@@ -257,7 +261,8 @@ impl BenchRun<'_> {
             let [before, now] = [self.free_bytes, self.args.free_bytes(usage)].map(HumanBytes);
             format!("; the room for data was {before}, and is {now}")
         });
-        let revision = read.map_or("REVISION".to_owned(), |response| response.revision().to_string());
+        let revision =
+            read.map_or("REVISION".to_owned(), |response| response.revision().to_string());
         let compact = self.args.client.etcdctl_advice("compact").operand(revision);
         let defrag = self.args.client.etcdctl_advice("defrag").flag("cluster");
         note!("the keys are removed, but their history stays until a compaction{space_note}");
@@ -305,7 +310,8 @@ impl BenchRun<'_> {
         let format = self.args.client.output.unwrap_or(OutputFormat::Table);
         let printed = print_rows(format, &header, [row], &report);
 
-        // Failed calls take precedence over the result of printing, because a closed stdout pipe exits with success.
+        // Failed calls take precedence over the result of printing, because a closed stdout pipe
+        // exits with success.
         match &stats.error {
             Some(error) => Err(failed!("{errors} calls failed, such as: {error}")),
             None if report.calls == 0 => Err(failed!(

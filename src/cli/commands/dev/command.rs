@@ -8,7 +8,9 @@
 //!   mokv dev --keeper ───────────────────────> the servers, and their directory
 //! ```
 //!
-//! The keeper is a child process that runs the cluster. It stops the cluster and removes its directory when its stdin pipe closes, which also happens if this process is killed. The keeper has its own process group, so a signal to this process's group does not reach it.
+//! The keeper is a child process that runs the cluster. It stops the cluster and removes its
+//! directory when its stdin pipe closes, which also happens if this process is killed. The keeper
+//! has its own process group, so a signal to this process's group does not reach it.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
@@ -29,16 +31,18 @@ use crate::cli::input::environment::{
     CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV, SERVER_NAME_ENV,
     USER_ENV, VERBATIM_ENV,
 };
-use crate::cli::process::job::{self, ProcessGroupMode, ChildJob};
+use crate::cli::process::job::{self, ChildJob, ProcessGroupMode};
 use crate::cli::process::parent::own_program;
 use crate::cli::process::signals::{SignalReceiver, signal_exit_code};
 
-/// The time between SIGTERM and SIGKILL for processes that are still running after the command has exited.
+/// The time between SIGTERM and SIGKILL for processes that are still running after the command has
+/// exited.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(2);
 /// The environment variables of `mokv`, other than the endpoints, that are specific to one cluster.
 const CLUSTER_SPECIFIC_VARS: [&str; 7] =
     [CACERT_ENV, CERT_ENV, KEY_ENV, SERVER_NAME_ENV, USER_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV];
-/// The environment variables of etcdctl that are not specific to a cluster, without their `ETCDCTL_` prefix.
+/// The environment variables of etcdctl that are not specific to a cluster, without their
+/// `ETCDCTL_` prefix.
 const CLUSTER_INDEPENDENT_ETCDCTL_VARS: [&str; 9] = [
     "WRITE_OUT",
     "HEX",
@@ -53,7 +57,8 @@ const CLUSTER_INDEPENDENT_ETCDCTL_VARS: [&str; 9] = [
 /// The environment variables that make gRPC libraries and HTTP clients connect through a proxy.
 const PROXY_VARS: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"];
 
-/// How to connect to the cluster. The keeper process prints this as one line of JSON once the cluster is ready.
+/// How to connect to the cluster. The keeper process prints this as one line of JSON once the
+/// cluster is ready.
 #[derive(Serialize, Deserialize)]
 pub(super) struct DevClusterAccess {
     endpoints: Vec<String>,
@@ -74,14 +79,20 @@ impl DevClusterAccess {
         }
     }
 
-    /// Points the environment of `command` at this cluster, and removes inherited variables that belong to another one.
+    /// Points the environment of `command` at this cluster, and removes inherited variables that
+    /// belong to another one.
     fn configure_env(&self, command: &mut Command, inherited: &[(OsString, OsString)]) {
         let server_vars = Vec::from_iter(DevTuning::server_specific_variables());
         let names_other_cluster = |name: &str| match name.strip_prefix("ETCDCTL_") {
             Some(flag) => !CLUSTER_INDEPENDENT_ETCDCTL_VARS.contains(&flag),
-            None => CLUSTER_SPECIFIC_VARS.contains(&name) || server_vars.iter().any(|server_var| server_var == name),
+            None => {
+                CLUSTER_SPECIFIC_VARS.contains(&name)
+                    || server_vars.iter().any(|server_var| server_var == name)
+            }
         };
-        for (name, _) in inherited.iter().filter(|(name, _)| name.to_str().is_some_and(names_other_cluster)) {
+        for (name, _) in
+            inherited.iter().filter(|(name, _)| name.to_str().is_some_and(names_other_cluster))
+        {
             command.env_remove(name);
         }
 
@@ -105,10 +116,13 @@ fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
         return;
     }
 
-    // Programs differ in which spelling they read first, and fall back to the other. So set both, each starting from the value that it would have resolved to.
-    let value = |name: &str| inherited.iter().find(|variable| variable.0 == name && !variable.1.is_empty());
+    // Programs differ in which spelling they read first, and fall back to the other. So set both,
+    // each starting from the value that it would have resolved to.
+    let value =
+        |name: &str| inherited.iter().find(|variable| variable.0 == name && !variable.1.is_empty());
     for (name, fallback) in [("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")] {
-        let mut hosts = value(name).or(value(fallback)).map_or_default(|variable| variable.1.clone());
+        let mut hosts =
+            value(name).or(value(fallback)).map_or_default(|variable| variable.1.clone());
         if hosts != "*" {
             hosts.push(if hosts.is_empty() { "127.0.0.1" } else { ",127.0.0.1" });
             command.env(name, hosts);
@@ -116,7 +130,8 @@ fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
     }
 }
 
-/// Starts a keeper process with `keeper_flags`, and runs the command `argv` against its cluster. Returns the exit code.
+/// Starts a keeper process with `keeper_flags`, and runs the command `argv` against its cluster.
+/// Returns the exit code.
 pub(super) async fn run(argv: &[OsString], keeper_flags: Vec<OsString>) -> Result<i32, CliError> {
     let mut signals = SignalReceiver::forwarded()?;
     let mut keeper = start_keeper(keeper_flags)?;
@@ -133,7 +148,8 @@ pub(super) async fn run(argv: &[OsString], keeper_flags: Vec<OsString>) -> Resul
         }
     };
 
-    // `wait` closes the keeper's stdin, which stops the cluster. It fails if the job's cleanup has already reaped the keeper.
+    // `wait` closes the keeper's stdin, which stops the cluster. It fails if the job's cleanup has
+    // already reaped the keeper.
     let keeper_code = keeper.wait().await.ok().and_then(|status| status.code());
     scratch::remove_abandoned(&std::env::temp_dir());
 
@@ -145,7 +161,8 @@ fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
     let mut keeper = Command::new(own_program(std::env::current_exe().ok()));
     keeper.args(["dev", "--keeper"]).args(flags).env(VERBATIM_ENV, "1");
 
-    // `flags` already holds every setting that applies. The keeper must not read the config file again, which may have been a pipe.
+    // `flags` already holds every setting that applies. The keeper must not read the config file
+    // again, which may have been a pipe.
     for name in config::env_names() {
         keeper.env_remove(name);
     }
@@ -155,7 +172,11 @@ fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
     started.map_err(|error| failed!("cannot start the cluster: {error}"))
 }
 
-async fn run_job(argv: &[OsString], access: &DevClusterAccess, signals: &mut SignalReceiver) -> i32 {
+async fn run_job(
+    argv: &[OsString],
+    access: &DevClusterAccess,
+    signals: &mut SignalReceiver,
+) -> i32 {
     let mut command = Command::new(&argv[0]);
     access.configure_env(command.args(&argv[1..]), &Vec::from_iter(std::env::vars_os()));
     let mut job = match ChildJob::start(command, ProcessGroupMode::Own) {

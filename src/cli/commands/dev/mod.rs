@@ -1,6 +1,9 @@
 //! Runs a cluster on this machine for experiments: `mokv dev`.
 //!
-//! The servers are child processes of the same executable, started with the ordinary flags of `mokv serve`. This process shows their startup, restarts any that exit, and stops all of them on Ctrl-C. Their data is kept for the next run. The `command` module instead runs one command against a temporary cluster.
+//! The servers are child processes of the same executable, started with the ordinary flags of
+//! `mokv serve`. This process shows their startup, restarts any that exit, and stops all of them on
+//! Ctrl-C. Their data is kept for the next run. The `command` module instead runs one command
+//! against a temporary cluster.
 
 mod command;
 mod plan;
@@ -27,7 +30,7 @@ use self::screen::DevScreen;
 use self::supervisor::{NodeEvent, NodeEventKind, SupervisorOrder, keep_running};
 use super::watch::check_command;
 use crate::cli::config::{self, DevTuning, DevTuningArgs};
-use crate::cli::exit::{CliError, failed, warn_if_unoptimised, usage, warning};
+use crate::cli::exit::{CliError, failed, usage, warn_if_unoptimised, warning};
 use crate::cli::input::environment;
 use crate::cli::output::print_with;
 use crate::cli::process::signals::SignalReceiver;
@@ -91,7 +94,8 @@ pub(crate) struct DevArgs {
 enum DevClusterUse {
     /// A person uses the cluster, reads stderr and stops it with Ctrl-C.
     Interactive,
-    /// The parent process runs a command against the cluster. The data is kept only if `--data-dir` was given.
+    /// The parent process runs a command against the cluster. The data is kept only if `--data-dir`
+    /// was given.
     Command { keeps_data: bool },
 }
 
@@ -113,7 +117,8 @@ impl DevArgs {
             .collect()
     }
 
-    /// Returns the number of nodes to start. Rejects a `--nodes` that is not a majority of the nodes with stored data, because that cluster could never become ready.
+    /// Returns the number of nodes to start. Rejects a `--nodes` that is not a majority of the
+    /// nodes with stored data, because that cluster could never become ready.
     fn node_count(&self, data_dir: &Path) -> Result<u16, CliError> {
         let has_node = |node: &u16| has_data(&data_dir.join(plan::node_name(usize::from(*node))));
         let stored = (0..MAX_NODES).take_while(has_node).last().map_or(0, |node| node + 1);
@@ -152,7 +157,8 @@ fn warn_of_unused_settings(tuning: &DevTuning) {
 }
 
 async fn run_cluster(args: &DevArgs, tuning: &DevTuning) -> Result<(), CliError> {
-    // Catch signals first: their default action would end this process before it removes its temporary directory.
+    // Catch signals first: their default action would end this process before it removes its
+    // temporary directory.
     let signals = SignalReceiver::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
 
     let unwritable = |dir: &Path, error: std::io::Error| {
@@ -163,7 +169,8 @@ async fn run_cluster(args: &DevArgs, tuning: &DevTuning) -> Result<(), CliError>
         Some(dir) => dir.clone(),
         None if args.keeper => {
             let parent = std::env::temp_dir();
-            scratch = TempClusterDir::create(&parent).map_err(|error| unwritable(&parent, error))?;
+            scratch =
+                TempClusterDir::create(&parent).map_err(|error| unwritable(&parent, error))?;
             scratch.path().to_owned()
         }
         None => default_data_dir(&|name| std::env::var_os(name)),
@@ -171,7 +178,8 @@ async fn run_cluster(args: &DevArgs, tuning: &DevTuning) -> Result<(), CliError>
 
     let base_port = args.base_port.unwrap_or(if args.keeper { ANY_FREE_PORT } else { 8400 });
     let has_free_ports = args.keeper || base_port == ANY_FREE_PORT;
-    let metrics_port = args.metrics_base_port.unwrap_or(if has_free_ports { ANY_FREE_PORT } else { 4000 });
+    let metrics_port =
+        args.metrics_base_port.unwrap_or(if has_free_ports { ANY_FREE_PORT } else { 4000 });
     let mut reservations = PortReservations::default();
     let ports = reservations.choose(args.node_count(&data_dir)?, base_port, metrics_port)?;
 
@@ -194,7 +202,8 @@ async fn run_cluster(args: &DevArgs, tuning: &DevTuning) -> Result<(), CliError>
     supervise(&plans, &data_dir, purpose, signals).await
 }
 
-/// Returns `$XDG_DATA_HOME/mokv/dev` or `$HOME/.local/share/mokv/dev`, which survive a reboot. Falls back to a path in the temporary directory.
+/// Returns `$XDG_DATA_HOME/mokv/dev` or `$HOME/.local/share/mokv/dev`, which survive a reboot.
+/// Falls back to a path in the temporary directory.
 fn default_data_dir(env: &dyn Fn(&str) -> Option<std::ffi::OsString>) -> PathBuf {
     let absolute = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_DATA_HOME")
@@ -214,7 +223,8 @@ fn run_preflight_checks(plans: &[NodePlan]) -> Result<(), CliError> {
     Err(failed!("the cluster cannot start:\n{}", messages.join("\n")))
 }
 
-/// Runs the servers until a signal arrives, the parent's command ends or the cluster fails to start. Then stops them.
+/// Runs the servers until a signal arrives, the parent's command ends or the cluster fails to
+/// start. Then stops them.
 async fn supervise(
     plans: &[NodePlan],
     data_dir: &Path,
@@ -235,7 +245,8 @@ async fn supervise(
         failure = monitor_nodes(plans, events, &mut nodes, purpose, &mut screen) => Err(failure),
     };
 
-    // `monitor_nodes` has dropped the event receiver, so no task can block on sending an event and miss the order to stop.
+    // `monitor_nodes` has dropped the event receiver, so no task can block on sending an event and
+    // miss the order to stop.
     let is_throw_away = purpose == DevClusterUse::Command { keeps_data: false };
     orders.send_replace(if is_throw_away { SupervisorOrder::Kill } else { SupervisorOrder::Stop });
     screen.show_stopping();
@@ -298,7 +309,8 @@ async fn monitor_nodes(
                         }
                     }
                 }
-                // Give up on a server that exits by itself before it is ready: a restart would fail in the same way.
+                // Give up on a server that exits by itself before it is ready: a restart would fail
+                // in the same way.
                 NodeEventKind::Ended { description: how, was_killed: false, .. } if waiting.contains(&node) => {
                     let log = screen::log_tail(&plans[node].log_path);
                     return failed!("{} {how}\n{log}", name(&plans[node]));

@@ -13,7 +13,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::ports::NodePorts;
-use crate::cli::config::{ServeOptions, ListenerFlags, DevTuning};
+use crate::cli::config::{DevTuning, ListenerFlags, ServeOptions};
 use crate::server::{MemberSettings, ServerSettings};
 
 /// One server of the cluster.
@@ -70,7 +70,9 @@ pub(super) fn node_name(node: usize) -> String {
     format!("node-{}", node + 1)
 }
 
-/// Plans one server on 127.0.0.1 for each of `ports`. Only the first may bootstrap, and only if no other server belongs to a cluster. Each server has all others as seeds, so that any one of them may be down at the start.
+/// Plans one server on 127.0.0.1 for each of `ports`. Only the first may bootstrap, and only if no
+/// other server belongs to a cluster. Each server has all others as seeds, so that any one of them
+/// may be down at the start.
 pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &DevTuning) -> Vec<NodePlan> {
     let gossip_addr = |ports: &NodePorts| format!("127.0.0.1:{}", ports.peers);
     let plan_of = |(node, own): (usize, &NodePorts)| {
@@ -89,7 +91,8 @@ pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &DevTuning) -> 
             ..tuning.settings.clone()
         };
 
-        let ports = ListenerFlags { rpc: own.rpc, metrics: own.metrics, ..ListenerFlags::default() };
+        let ports =
+            ListenerFlags { rpc: own.rpc, metrics: own.metrics, ..ListenerFlags::default() };
         NodePlan { settings, ports, shared_flags: tuning.flags.clone(), log_path }
     };
 

@@ -1,6 +1,9 @@
 //! Chooses the ports of a dev cluster: either at fixed offsets from a base port, or any free ones.
 //!
-//! A port that is found to be free and then released could be taken by another process before the server binds it. So this process keeps a bound, non-listening socket on each free port. The kernel then does not assign the port to any other socket, but the server can still bind it explicitly. The port also stays reserved while the server restarts.
+//! A port that is found to be free and then released could be taken by another process before the
+//! server binds it. So this process keeps a bound, non-listening socket on each free port. The
+//! kernel then does not assign the port to any other socket, but the server can still bind it
+//! explicitly. The port also stays reserved while the server restarts.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -51,7 +54,8 @@ impl PortReservations {
             });
         }
 
-        let mut all = Vec::from_iter(chosen.iter().flat_map(|node| [node.rpc, node.peers, node.metrics]));
+        let mut all =
+            Vec::from_iter(chosen.iter().flat_map(|node| [node.rpc, node.peers, node.metrics]));
         all.sort_unstable();
         match all.array_windows().find(|[port, next]| port == next) {
             Some([port, _]) => Err(usage!(
@@ -67,7 +71,8 @@ impl PortReservations {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
 
-            // Set SO_REUSEADDR only after binding. With it set, the kernel could have picked a port that another socket already shares.
+            // Set SO_REUSEADDR only after binding. With it set, the kernel could have picked a port
+            // that another socket already shares.
             socket.set_reuse_address(true)?;
             let addr = socket.local_addr()?.as_socket().expect("the socket is of IPv4");
             self.0.push(socket);
@@ -98,7 +103,9 @@ mod tests {
     #[test]
     fn a_free_port_stays_bound_and_a_server_can_listen_there() {
         let mut reservations = PortReservations::default();
-        for ports in reservations.choose(3, ANY_FREE_PORT, ANY_FREE_PORT).expect("there are free ports") {
+        for ports in
+            reservations.choose(3, ANY_FREE_PORT, ANY_FREE_PORT).expect("there are free ports")
+        {
             for port in [ports.rpc, ports.peers, ports.metrics] {
                 let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let other = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");

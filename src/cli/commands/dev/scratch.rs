@@ -1,4 +1,5 @@
-//! Creates the temporary directory of a throw-away cluster, and removes directories that killed runs have left behind.
+//! Creates the temporary directory of a throw-away cluster, and removes directories that killed
+//! runs have left behind.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -9,10 +10,12 @@ use rustix::process::geteuid;
 use tempfile::TempDir;
 
 const PREFIX: &str = "mokv-dev-";
-/// The marker file that distinguishes a temporary cluster directory from a user's directory with a similar name.
+/// The marker file that distinguishes a temporary cluster directory from a user's directory with a
+/// similar name.
 const MARKER: &str = "throw-away";
 
-/// A temporary directory that is removed on drop. It stays locked while this process lives, so that [`remove_abandoned`] skips it.
+/// A temporary directory that is removed on drop. It stays locked while this process lives, so that
+/// [`remove_abandoned`] skips it.
 pub(super) struct TempClusterDir {
     dir: TempDir,
     _lock: File,
@@ -24,7 +27,8 @@ impl TempClusterDir {
         let dir =
             tempfile::Builder::new().prefix(PREFIX).permissions(private).tempdir_in(parent)?;
 
-        // Lock first, then create the marker. `remove_abandoned` ignores directories without a marker, so it cannot remove this one before it is locked.
+        // Lock first, then create the marker. `remove_abandoned` ignores directories without a
+        // marker, so it cannot remove this one before it is locked.
         let lock = File::open(dir.path())?;
         if lock.try_lock().is_ok() {
             File::create(dir.path().join(MARKER))?;
@@ -37,11 +41,13 @@ impl TempClusterDir {
     }
 }
 
-/// Removes this user's temporary cluster directories that no process has locked. Ignores errors, because the next run tries again.
+/// Removes this user's temporary cluster directories that no process has locked. Ignores errors,
+/// because the next run tries again.
 pub(super) fn remove_abandoned(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();
-        let is_own = |metadata: fs::Metadata| metadata.is_dir() && metadata.uid() == geteuid().as_raw();
+        let is_own =
+            |metadata: fs::Metadata| metadata.is_dir() && metadata.uid() == geteuid().as_raw();
         if entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())
             && entry.metadata().is_ok_and(is_own)
             && path.join(MARKER).exists()

@@ -10,7 +10,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::plan::NodePlan;
 use crate::cli::exit::print_stderr;
-use crate::cli::quoting::{shell_word, display_name};
+use crate::cli::quoting::{display_name, shell_word};
 
 /// The interval between two frames of a spinner.
 const SPINNER_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,7 +41,10 @@ impl DevScreen {
         if is_quiet {
             lines.set_draw_target(ProgressDrawTarget::hidden());
         } else {
-            print_above_spinners(&lines, &format!("starting {} nodes, data in {}", plans.len(), display_name(data_dir)));
+            print_above_spinners(
+                &lines,
+                &format!("starting {} nodes, data in {}", plans.len(), display_name(data_dir)),
+            );
         }
 
         let style = ProgressStyle::with_template("  {spinner} {msg}")
@@ -105,7 +108,12 @@ impl DevScreen {
         }
         let rows: Vec<String> =
             table.lines().map(|line| format!("  {}", line.trim_end())).collect();
-        self.inform(&format!("\n{}\n\n{}{}", rows.join("\n"), console_hint(plans), example_commands(plans)));
+        self.inform(&format!(
+            "\n{}\n\n{}{}",
+            rows.join("\n"),
+            console_hint(plans),
+            example_commands(plans)
+        ));
     }
 
     /// Shows that the cluster stops.
@@ -165,7 +173,8 @@ fn console_hint(plans: &[NodePlan]) -> String {
     }
 }
 
-/// Returns example commands for another terminal. They list all endpoints, so they work while any one node is down.
+/// Returns example commands for another terminal. They list all endpoints, so they work while any
+/// one node is down.
 fn example_commands(plans: &[NodePlan]) -> String {
     let addrs: Vec<String> =
         plans.iter().map(|plan| plan.settings.member.advertise_rpc_addr.clone()).collect();

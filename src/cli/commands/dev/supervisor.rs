@@ -64,7 +64,8 @@ pub(crate) struct NodeEvent {
 pub(crate) enum NodeEventKind {
     /// The server responds to health checks with SERVING: it has a leader and has caught up.
     Ready,
-    /// The server exited without being told to, by itself or by a signal. It restarts after `pause`.
+    /// The server exited without being told to, by itself or by a signal. It restarts after
+    /// `pause`.
     Ended { description: String, was_killed: bool, pause: Duration },
 }
 
@@ -117,7 +118,8 @@ pub(crate) async fn keep_running(
 fn spawn(plan: &NodePlan) -> io::Result<Child> {
     let log = OpenOptions::new().append(true).open(&plan.log_path)?;
     let mut command = Command::new(own_program(std::env::current_exe().ok()));
-    // The settings that apply are already in the plan's flags. Remove the user's variables, so that no others take effect.
+    // The settings that apply are already in the plan's flags. Remove the user's variables, so that
+    // no others take effect.
     for name in config::env_names() {
         command.env_remove(name);
     }
@@ -127,7 +129,8 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // In its own process group, the server does not get the SIGINT of Ctrl-C. The supervisor stops it instead.
+        // In its own process group, the server does not get the SIGINT of Ctrl-C. The supervisor
+        // stops it instead.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
@@ -153,7 +156,8 @@ async fn ordered_to_stop(orders: &mut watch::Receiver<SupervisorOrder>) {
     let _closed = orders.wait_for(|order| *order >= SupervisorOrder::Stop).await;
 }
 
-/// Sends SIGTERM to the server, and kills it if it has not exited within `grace_period` or [`SupervisorOrder::Kill`] arrives.
+/// Sends SIGTERM to the server, and kills it if it has not exited within `grace_period` or
+/// [`SupervisorOrder::Kill`] arrives.
 async fn stop(
     mut child: Child,
     orders: &mut watch::Receiver<SupervisorOrder>,
@@ -202,7 +206,8 @@ mod tests {
         let (sender, mut events) = mpsc::channel(8);
         let running = tokio::spawn(keep_running(0, plan, order, sender));
         for expected in [FIRST_RESTART_DELAY, FIRST_RESTART_DELAY * 2] {
-            let Some(NodeEvent { kind: NodeEventKind::Ended { description, pause, .. }, .. }) = events.recv().await
+            let Some(NodeEvent { kind: NodeEventKind::Ended { description, pause, .. }, .. }) =
+                events.recv().await
             else {
                 panic!("the server did not end")
             };
@@ -221,9 +226,10 @@ mod tests {
             let script = "trap '' TERM; echo deaf; while true; do sleep 1; done";
             Command::new("sh").args(["-c", script]).stdout(Stdio::piped()).spawn().expect("sh")
         };
-        for (grace_period, order) in
-            [(Duration::from_millis(50), SupervisorOrder::Stop), (Duration::from_hours(1), SupervisorOrder::Kill)]
-        {
+        for (grace_period, order) in [
+            (Duration::from_millis(50), SupervisorOrder::Stop),
+            (Duration::from_hours(1), SupervisorOrder::Kill),
+        ] {
             let mut child = deaf();
             // After this output, the process ignores SIGTERM.
             let mut stdout = child.stdout.take().expect("piped");

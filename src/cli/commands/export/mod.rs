@@ -1,6 +1,9 @@
-//! Copies keys and values as JSON Lines: `mokv export` reads them from a cluster, a backup or an archive, and `mokv import` writes them into a cluster.
+//! Copies keys and values as JSON Lines: `mokv export` reads them from a cluster, a backup or an
+//! archive, and `mokv import` writes them into a cluster.
 //!
-//! This file implements the export. `format` defines and parses the lines, `leases` carries the expiry of keys over to the import, and `old_file` decides whether the file of an earlier export may be overwritten.
+//! This file implements the export. `format` defines and parses the lines, `leases` carries the
+//! expiry of keys over to the import, and `old_file` decides whether the file of an earlier export
+//! may be overwritten.
 
 pub(in crate::cli) mod format;
 mod import;
@@ -14,18 +17,20 @@ use std::path::{Path, PathBuf};
 use indicatif::{ProgressBar, ProgressStyle};
 use mokv_client::{Client, KeyValue, Keys, RangeRequest};
 
-use crate::cli::history_source::{OpenedBackup, HistorySource, PointInTimeSourceArgs, max_held_bytes, revision_of};
 use crate::backup::BackupKeyPager;
 use crate::cli::archive::for_client;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note};
 use crate::cli::file::{self, with_path};
+use crate::cli::history_source::{
+    HistorySource, OpenedBackup, PointInTimeSourceArgs, max_held_bytes, revision_of,
+};
 use crate::cli::input::point_in_time::{self, RestorePoint};
 use crate::cli::output::{self, write_json};
-use format::{LeaseExpiry, ExportLine};
+use format::{ExportLine, LeaseExpiry};
 pub(crate) use import::{ImportArgs, import};
 pub(super) use leases::{LeaseTtlCache, seconds_left};
-use old_file::{ExportedKeyHashes, ExportOrigin};
+use old_file::{ExportOrigin, ExportedKeyHashes};
 
 const EXPORT_HELP: &str = "\
 Writes the keys of one revision, a line each, whatever --output says:
@@ -68,7 +73,8 @@ pub(crate) struct ExportArgs {
     client: ClientArgs,
 }
 
-/// Parses the value of `--at`. Rejects revision 0, which a cluster would interpret as its latest revision.
+/// Parses the value of `--at`. Rejects revision 0, which a cluster would interpret as its latest
+/// revision.
 fn parse_restore_point(text: &str) -> Result<RestorePoint, String> {
     match point_in_time::parse(text)? {
         RestorePoint::Revision(0) => Err("revisions begin at 1".to_owned()),
@@ -115,7 +121,8 @@ struct ExportSummary {
     origin: ExportOrigin,
 }
 
-/// Writes the export to the regular file `target`. If the new export lacks most keys of the old file, which may mean data loss, the old file is renamed instead of overwritten.
+/// Writes the export to the regular file `target`. If the new export lacks most keys of the old
+/// file, which may mean data loss, the old file is renamed instead of overwritten.
 fn replace_file(args: &ExportArgs, target: &Path) -> Result<ExportSummary, CliError> {
     let write = |temp_file: &tempfile::NamedTempFile| {
         let mut keys = ExportedKeyHashes::default();
@@ -171,7 +178,11 @@ fn write_lines(
             let mut opened = OpenedBackup::from_archive(&listing, &listing.locate(at)?)?;
             let revision = opened.revision();
             read_backup(&mut opened, revision, args, &mut write)?;
-            if at.is_some() { ExportOrigin::PastRestorePoint } else { ExportOrigin::Backup(revision) }
+            if at.is_some() {
+                ExportOrigin::PastRestorePoint
+            } else {
+                ExportOrigin::Backup(revision)
+            }
         }
     };
 
@@ -179,7 +190,8 @@ fn write_lines(
     Ok(ExportSummary { written_count, skipped_count, origin })
 }
 
-/// Reads the keys with the prefix from the cluster at `revision`, or at the latest revision if that is 0. Calls `on_key` with every key and the expiry of its lease.
+/// Reads the keys with the prefix from the cluster at `revision`, or at the latest revision if that
+/// is 0. Calls `on_key` with every key and the expiry of its lease.
 async fn read_cluster(
     client: &Client,
     revision: u64,
@@ -204,7 +216,8 @@ async fn read_cluster(
     Ok(())
 }
 
-/// Reads the keys with the prefix from a backup at `revision`. Calls `on_key` with every key and the expiry of its lease.
+/// Reads the keys with the prefix from a backup at `revision`. Calls `on_key` with every key and
+/// the expiry of its lease.
 fn read_backup(
     opened: &mut OpenedBackup,
     revision: u64,

@@ -1,6 +1,9 @@
-//! Compares a new export with the old file that it replaces, and decides whether that file is overwritten or set aside ([`OldFileDecision`]). This keeps a scheduled export from destroying the last good copy after the cluster has lost its data.
+//! Compares a new export with the old file that it replaces, and decides whether that file is
+//! overwritten or set aside ([`OldFileDecision`]). This keeps a scheduled export from destroying
+//! the last good copy after the cluster has lost its data.
 //!
-//! The old file is read once, a line at a time. The comparison holds an 8-byte hash of each new key, and a small sample of the keys that are missing from the new export.
+//! The old file is read once, a line at a time. The comparison holds an 8-byte hash of each new
+//! key, and a small sample of the keys that are missing from the new export.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -16,10 +19,11 @@ use mokv_client::{Client, KeyValue};
 use super::format::{ExportedKey, for_each_key};
 use crate::backup::BackupLabel;
 use crate::cli::client::ClientConnector;
-use crate::cli::file::{MissingKeys, OldFileDecision, previous_of};
 use crate::cli::compression;
+use crate::cli::file::{MissingKeys, OldFileDecision, previous_of};
 
-/// The maximum number of missing keys that are looked up in the cluster's history to detect a rollback. Looking up all of them could take as long as the export itself.
+/// The maximum number of missing keys that are looked up in the cluster's history to detect a
+/// rollback. Looking up all of them could take as long as the export itself.
 const MAX_SAMPLE_KEYS: usize = 16;
 
 /// Where an export read its keys. This determines how to check whether the source has lost data.
@@ -27,7 +31,8 @@ pub(super) enum ExportOrigin {
     Cluster(Box<ClientConnector>),
     /// A backup or an archive that ends at this revision.
     Backup(u64),
-    /// A point of an archive that the user chose with `--at`. It is expected to lack later keys, so it cannot prove a loss.
+    /// A point of an archive that the user chose with `--at`. It is expected to lack later keys, so
+    /// it cannot prove a loss.
     PastRestorePoint,
 }
 
@@ -47,9 +52,12 @@ struct OldExportComparison {
     unleased: MissingKeys,
     /// The number of old keys without a lease that do not have the prefix of the new export.
     outside_prefix_count: u64,
-    /// The highest revision in the old file. At that revision, the cluster had all keys of the file.
+    /// The highest revision in the old file. At that revision, the cluster had all keys of the
+    /// file.
     max_revision: u64,
-    /// The most recently written keys that are missing from the new export, with their revisions. Only keys with the prefix and without a lease are included. The newest are sampled because a rollback loses them first.
+    /// The most recently written keys that are missing from the new export, with their revisions.
+    /// Only keys with the prefix and without a lease are included. The newest are sampled because a
+    /// rollback loses them first.
     sample: BTreeSet<(u64, Bytes)>,
 }
 
@@ -75,7 +83,12 @@ fn hash(key: &[u8]) -> u64 {
 }
 
 /// Decides what happens to the file `old`, which an export of `prefix` is about to replace.
-pub(super) fn check_old_file(old: &Path, new: &ExportedKeyHashes, prefix: &str, origin: &ExportOrigin) -> OldFileDecision {
+pub(super) fn check_old_file(
+    old: &Path,
+    new: &ExportedKeyHashes,
+    prefix: &str,
+    origin: &ExportOrigin,
+) -> OldFileDecision {
     if is_backup(old) {
         return OldFileDecision::Keep("it is a backup, and not an export".to_owned());
     }
@@ -88,7 +101,9 @@ pub(super) fn check_old_file(old: &Path, new: &ExportedKeyHashes, prefix: &str, 
         Ok(decision) => decision,
         // A concurrent export has just renamed the old file, so there is nothing to keep.
         Err(error) if error.kind() == io::ErrorKind::NotFound => OldFileDecision::Overwrite,
-        Err(error) => OldFileDecision::Keep(format!("it may be an export, but cannot be read: {error}")),
+        Err(error) => {
+            OldFileDecision::Keep(format!("it may be an export, but cannot be read: {error}"))
+        }
     }
 }
 
@@ -96,7 +111,8 @@ pub(super) fn is_backup(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| BackupLabel::read(file).is_ok())
 }
 
-/// Decides what happens to the old file from its lines. `previous` opens `FILE.previous`, if that exists.
+/// Decides what happens to the old file from its lines. `previous` opens `FILE.previous`, if that
+/// exists.
 fn check_old_lines<R: Read>(
     old: R,
     previous: impl FnOnce() -> Option<R>,
@@ -106,25 +122,36 @@ fn check_old_lines<R: Read>(
 ) -> io::Result<OldFileDecision> {
     let (comparison, invalid_line_count) = OldExportComparison::read(old, new, prefix)?;
 
-    // Lines that cannot be parsed may be keys in another format, such as Consul's. Do not replace them by an export that has no permanent key.
+    // Lines that cannot be parsed may be keys in another format, such as Consul's. Do not replace
+    // them by an export that has no permanent key.
     if invalid_line_count > 0 && !new.has_unleased {
         let which = if new.hashes.is_empty() { "" } else { " without a lease" };
         let reason = format!("the new export has no keys{which}; check the prefix and the cluster");
         return Ok(OldFileDecision::Keep(reason));
     }
 
-    // Locks and registrations change their names all the time, so a file of mostly leased keys raises a warning on every run. Suppress that warning if `FILE.previous` holds permanent keys that are mostly missing now. Otherwise the old file would replace the last copy of those keys.
-    let has_lost_unleased_keys =
-        |file| OldExportComparison::read(file, new, prefix).is_ok_and(|(found, _)| found.unleased.is_most());
-    let warning = comparison
-        .loss_warning()
-        .filter(|_| comparison.unleased.is_most() || !previous().is_some_and(has_lost_unleased_keys));
+    // Locks and registrations change their names all the time, so a file of mostly leased keys
+    // raises a warning on every run. Suppress that warning if `FILE.previous` holds permanent keys
+    // that are mostly missing now. Otherwise the old file would replace the last copy of those
+    // keys.
+    let has_lost_unleased_keys = |file| {
+        OldExportComparison::read(file, new, prefix)
+            .is_ok_and(|(found, _)| found.unleased.is_most())
+    };
+    let warning = comparison.loss_warning().filter(|_| {
+        comparison.unleased.is_most() || !previous().is_some_and(has_lost_unleased_keys)
+    });
     Ok(OldFileDecision::decide(warning, || comparison.proof_of_loss(origin)))
 }
 
 impl OldExportComparison {
-    /// Compares `file` with the new export. Also returns the number of its lines that are not export lines.
-    fn read(file: impl Read, new: &ExportedKeyHashes, prefix: &str) -> io::Result<(OldExportComparison, u64)> {
+    /// Compares `file` with the new export. Also returns the number of its lines that are not
+    /// export lines.
+    fn read(
+        file: impl Read,
+        new: &ExportedKeyHashes,
+        prefix: &str,
+    ) -> io::Result<(OldExportComparison, u64)> {
         let mut comparison = OldExportComparison::default();
         let invalid_line_count = for_each_key(file, |line| comparison.add(line, new, prefix))?;
         Ok((comparison, invalid_line_count))
@@ -151,7 +178,8 @@ impl OldExportComparison {
 
     /// Returns a warning if the new export lacks over half of the old keys.
     fn loss_warning(&self) -> Option<String> {
-        // Check the keys without a lease separately, so that many locks that exist again cannot hide the loss of a few settings.
+        // Check the keys without a lease separately, so that many locks that exist again cannot
+        // hide the loss of a few settings.
         let (MissingKeys { missing, total: all }, which) = if self.all.is_most() {
             (self.all, "")
         } else if self.unleased.is_most() {
@@ -162,7 +190,8 @@ impl OldExportComparison {
         Some(format!("the new export lacks {missing} of its {all} keys{which}"))
     }
 
-    /// Returns a reason to keep the old file permanently: most of its keys without a lease are missing, and the cause is a wrong prefix or a rollback of the source, not ordinary deletes.
+    /// Returns a reason to keep the old file permanently: most of its keys without a lease are
+    /// missing, and the cause is a wrong prefix or a rollback of the source, not ordinary deletes.
     fn proof_of_loss(&self, origin: &ExportOrigin) -> Option<String> {
         if !self.unleased.is_most() {
             return None;
@@ -176,14 +205,17 @@ impl OldExportComparison {
             ExportOrigin::Cluster(connector) if self.detect_rollback(connector) => {
                 Some("the cluster has gone back; check that it has its data".to_owned())
             }
-            ExportOrigin::Backup(last) if *last < self.max_revision => {
-                Some(format!("it has revision {}, and the source ends at {last}", self.max_revision))
-            }
+            ExportOrigin::Backup(last) if *last < self.max_revision => Some(format!(
+                "it has revision {}, and the source ends at {last}",
+                self.max_revision
+            )),
             _ => None,
         }
     }
 
-    /// Returns whether the cluster was rolled back to before the old file. For each sampled key, the client's `Mirror` checks whether the cluster's history still agrees that the key existed at the file's revision. Any other error counts as no rollback.
+    /// Returns whether the cluster was rolled back to before the old file. For each sampled key,
+    /// the client's `Mirror` checks whether the cluster's history still agrees that the key existed
+    /// at the file's revision. Any other error counts as no rollback.
     fn detect_rollback(&self, connector: &ClientConnector) -> bool {
         let is_lost = async |client: &Client, key: &Bytes| {
             let mut mirror = client.mirror(key).after(self.max_revision, [key.clone()]);
@@ -257,7 +289,8 @@ mod tests {
             ("a lock1 lock2", "a", "previous", "previous"),
             ("a lock1 lock2", "lock1 lock2", "previous", "kept"),
         ] {
-            let found = [5, 4].map(|last| decision(&export(old), new, "", &ExportOrigin::Backup(last)));
+            let found =
+                [5, 4].map(|last| decision(&export(old), new, "", &ExportOrigin::Backup(last)));
             assert_eq!(found, [without_rollback, with_rollback], "{old} -> {new}");
         }
     }
@@ -271,7 +304,13 @@ mod tests {
             ("lock1", "lock2", "lock3", "previous"),
             ("a b", "c d", "e f", "previous"),
         ] {
-            let found = decision_with_previous(&export(previous), &export(old), new, "", &ExportOrigin::PastRestorePoint);
+            let found = decision_with_previous(
+                &export(previous),
+                &export(old),
+                new,
+                "",
+                &ExportOrigin::PastRestorePoint,
+            );
             assert_eq!(found, expected, "{previous} -> {old} -> {new}");
         }
     }
@@ -284,7 +323,11 @@ mod tests {
             ("a1 a2 b1", "a1", "previous"),
             ("a1 lock1 lock2", "a1", "previous"),
         ] {
-            assert_eq!(decision(&export(old), new, "a", &ExportOrigin::PastRestorePoint), expected, "{old}");
+            assert_eq!(
+                decision(&export(old), new, "a", &ExportOrigin::PastRestorePoint),
+                expected,
+                "{old}"
+            );
         }
     }
 
@@ -292,9 +335,16 @@ mod tests {
     fn a_file_of_another_kind_is_kept_unless_the_export_has_a_key_without_a_lease() {
         let consul = r#"[{"key":"k","flags":0,"value":"dg=="}]"#;
         for (new, expected) in [("", "kept"), ("lock", "kept"), ("a", "overwritten")] {
-            assert_eq!(decision(consul, new, "", &ExportOrigin::PastRestorePoint), expected, "{new}");
+            assert_eq!(
+                decision(consul, new, "", &ExportOrigin::PastRestorePoint),
+                expected,
+                "{new}"
+            );
         }
-        assert_eq!(decision("# no keys\n\n", "", "", &ExportOrigin::PastRestorePoint), "overwritten");
+        assert_eq!(
+            decision("# no keys\n\n", "", "", &ExportOrigin::PastRestorePoint),
+            "overwritten"
+        );
     }
 
     #[test]

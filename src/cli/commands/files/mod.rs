@@ -1,11 +1,14 @@
-//! Synchronizes a directory of configuration files with the keys below a prefix: `mokv push` and `mokv pull`.
+//! Synchronizes a directory of configuration files with the keys below a prefix: `mokv push` and
+//! `mokv pull`.
 //!
 //! ```text
 //!   settings/db/host ── push ──> the key app/db/host ── pull ──> conf/db/host
 //!      source.rs       push.rs                         pull.rs    target.rs
 //! ```
 //!
-//! Both commands use only etcd's API. A push is one transaction, and a pull writes the keys of one revision, so a program never sees half of a change. Keys with a lease belong to running programs, so both commands ignore them.
+//! Both commands use only etcd's API. A push is one transaction, and a pull writes the keys of one
+//! revision, so a program never sees half of a change. Keys with a lease belong to running
+//! programs, so both commands ignore them.
 
 mod paths;
 mod plan;

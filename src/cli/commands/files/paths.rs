@@ -1,4 +1,5 @@
-//! Maps the keys below a prefix to the file paths below a directory, and validates those paths, for `mokv push` and `mokv pull`.
+//! Maps the keys below a prefix to the file paths below a directory, and validates those paths, for
+//! `mokv push` and `mokv pull`.
 
 use std::collections::BTreeMap;
 
@@ -7,24 +8,30 @@ use mokv_client::{Client, Error, KeyValue, Keys, RangeRequest};
 
 /// The maximum length of a file name in Linux's file systems.
 const MAX_NAME_BYTES: usize = 255;
-/// The maximum length of a path relative to the directory. It leaves 1 KiB of `PATH_MAX` for the directory's own path.
+/// The maximum length of a path relative to the directory. It leaves 1 KiB of `PATH_MAX` for the
+/// directory's own path.
 const MAX_PATH_BYTES: usize = 3072;
-/// The maximum number of components in a path. It is limited because removing a tree takes one file descriptor for each level.
+/// The maximum number of components in a path. It is limited because removing a tree takes one file
+/// descriptor for each level.
 const MAX_DEPTH: usize = 100;
-/// The maximum number of attempts at a read that is interrupted by compactions, or at a push that conflicts with other clients' writes.
+/// The maximum number of attempts at a read that is interrupted by compactions, or at a push that
+/// conflicts with other clients' writes.
 pub(super) const MAX_ATTEMPTS: usize = 10;
 
 /// The contents of files, by their paths below a directory.
 pub(super) type FileMap = BTreeMap<Bytes, Bytes>;
 
-/// The key prefix that corresponds to a directory. It always ends with a slash, so that `app` does not match the keys below `apple`.
+/// The key prefix that corresponds to a directory. It always ends with a slash, so that `app` does
+/// not match the keys below `apple`.
 #[derive(Clone, Debug)]
 pub(super) struct DirPrefix(pub(super) String);
 
 impl DirPrefix {
     /// Parses a prefix, and appends a slash if it has none.
     ///
-    /// Rejects a prefix of only slashes and white space, or one that ends in two slashes. Those result from an unset shell variable in `$APP` or `/$APP/`, and a prune would then delete unrelated keys such as `/registry`.
+    /// Rejects a prefix of only slashes and white space, or one that ends in two slashes. Those
+    /// result from an unset shell variable in `$APP` or `/$APP/`, and a prune would then delete
+    /// unrelated keys such as `/registry`.
     pub(super) fn parse(text: &str) -> Result<DirPrefix, &'static str> {
         if text.chars().all(|character| character == '/' || character.is_whitespace()) {
             return Err("the prefix has no name; give one such as app/");
@@ -45,7 +52,8 @@ impl DirPrefix {
         key.strip_prefix(self.0.as_bytes()).map_or_else(Bytes::new, |path| key.slice_ref(path))
     }
 
-    /// Returns the latest revision and the keys below the prefix at that revision. Starts again if the revision is compacted between two pages.
+    /// Returns the latest revision and the keys below the prefix at that revision. Starts again if
+    /// the revision is compacted between two pages.
     pub(super) async fn read(&self, client: &Client) -> Result<(u64, Vec<KeyValue>), Error> {
         for _ in 1..MAX_ATTEMPTS {
             match self.read_at(client, 0).await {
@@ -56,7 +64,8 @@ impl DirPrefix {
         self.read_at(client, 0).await
     }
 
-    /// Reads the keys below the prefix at `revision`, or at the latest revision if that is 0. Returns the revision that was read, and the keys.
+    /// Reads the keys below the prefix at `revision`, or at the latest revision if that is 0.
+    /// Returns the revision that was read, and the keys.
     pub(super) async fn read_at(
         &self,
         client: &Client,
@@ -81,7 +90,8 @@ pub(super) fn parent_folders(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     (0..path.len()).filter(|index| path[*index] == b'/').map(|index| &path[..index])
 }
 
-/// Checks that `path` is a relative path that stays inside the directory, and that it is canonical, so that two different keys never map to the same file.
+/// Checks that `path` is a relative path that stays inside the directory, and that it is canonical,
+/// so that two different keys never map to the same file.
 pub(super) fn check_path(path: &[u8]) -> Result<(), String> {
     if path.contains(&0) || components(path).any(|name| matches!(name, b"" | b"." | b"..")) {
         Err("its path has a zero byte, or a name that is empty, . or ..".to_owned())

@@ -1,6 +1,10 @@
-//! Computes the puts and deletes of `mokv push`, and detects a `--prune` that is probably an accident.
+//! Computes the puts and deletes of `mokv push`, and detects a `--prune` that is probably an
+//! accident.
 //!
-//! An unset variable in the prefix, or a Git submodule that was not fetched, makes most files appear deleted. So by default a prune may not delete over half of the keys, or keys below an empty folder. `--max-delete` replaces both checks with a fixed limit on the number of deletes, which may be higher or lower.
+//! An unset variable in the prefix, or a Git submodule that was not fetched, makes most files
+//! appear deleted. So by default a prune may not delete over half of the keys, or keys below an
+//! empty folder. `--max-delete` replaces both checks with a fixed limit on the number of deletes,
+//! which may be higher or lower.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +12,7 @@ use bytes::Bytes;
 use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Compare, DeleteRangeRequest, KeyValue, PutRequest};
 
-use super::paths::{FileMap, DirPrefix, check_path, parent_folders, is_folder, components};
+use super::paths::{DirPrefix, FileMap, check_path, components, is_folder, parent_folders};
 use super::source::PushDirectory;
 use crate::cli::bulk::request_window::BatchedWrite;
 
@@ -21,7 +25,8 @@ pub(super) struct PushPlan {
     pub(super) changes: Vec<FileChange>,
     /// The keys whose values already equal their files.
     pub(super) unchanged_keys: Vec<Bytes>,
-    /// The existing keys that the push keeps and that conflict with a pushed file, because one path would be both a file and a folder.
+    /// The existing keys that the push keeps and that conflict with a pushed file, because one path
+    /// would be both a file and a folder.
     pub(super) clashing_keys: Vec<Bytes>,
 }
 
@@ -37,7 +42,8 @@ pub(super) struct FileChange {
     pub(super) grows: bool,
 }
 
-/// The error for a file whose key has a lease. Such a key belongs to a running program, so a push must not overwrite it.
+/// The error for a file whose key has a lease. Such a key belongs to a running program, so a push
+/// must not overwrite it.
 #[derive(Debug)]
 pub(super) struct LeasedKeyError(pub(super) Bytes);
 
@@ -46,14 +52,17 @@ pub(super) struct LeasedKeyError(pub(super) Bytes);
 pub(super) enum ExcessivePrune {
     /// The prune deletes more keys than this value of `--max-delete`.
     AboveLimit(usize),
-    /// The prune deletes over half of this many keys, as happens after an unset variable in the prefix.
+    /// The prune deletes over half of this many keys, as happens after an unset variable in the
+    /// prefix.
     MostOf(usize),
-    /// The prune deletes a key below the empty folder with this path, as happens if a submodule was not fetched.
+    /// The prune deletes a key below the empty folder with this path, as happens if a submodule was
+    /// not fetched.
     EmptyFolder(Bytes),
 }
 
 impl PushPlan {
-    /// Compares `files` with the keys in `stored`. If `prunes` is set, keys without a file are deleted.
+    /// Compares `files` with the keys in `stored`. If `prunes` is set, keys without a file are
+    /// deleted.
     pub(super) fn new(
         files: &FileMap,
         prefix: &DirPrefix,
@@ -82,7 +91,8 @@ impl PushPlan {
             }
         }
 
-        // The remaining keys have no file. Never prune one that no push could have written: a key with a lease, an invalid path or a hidden name.
+        // The remaining keys have no file. Never prune one that no push could have written: a key
+        // with a lease, an invalid path or a hidden name.
         stored.retain(|path, pair| pair.lease == 0 && check_path(path).is_ok());
         for (path, pair) in stored {
             let key = pair.key.clone();
@@ -102,7 +112,9 @@ impl PushPlan {
         Ok(plan)
     }
 
-    /// Returns the reason to reject the deletes of a push, or `None` if they are allowed. `deletes` includes those of the push's earlier attempts. Keys that a prune never deletes, such as locks, are not counted in the total.
+    /// Returns the reason to reject the deletes of a push, or `None` if they are allowed. `deletes`
+    /// includes those of the push's earlier attempts. Keys that a prune never deletes, such as
+    /// locks, are not counted in the total.
     pub(super) fn check_prune(
         &self,
         deletes: &BTreeSet<&Bytes>,
@@ -124,7 +136,8 @@ impl PushPlan {
             return Some(ExcessivePrune::EmptyFolder(folder.clone()));
         }
 
-        let updates = self.changes.iter().filter(|change| change.value.is_some() && change.revision != 0);
+        let updates =
+            self.changes.iter().filter(|change| change.value.is_some() && change.revision != 0);
         let kept_count = self.unchanged_keys.len() + updates.count();
         (deletes.len() > kept_count).then_some(ExcessivePrune::MostOf(deletes.len() + kept_count))
     }
@@ -165,7 +178,8 @@ impl BatchedWrite for FileChange {
 mod tests {
     use super::*;
 
-    /// Plans a prune and checks its deletes. A path that ends in a slash is an empty folder, and a key with `!` has a lease.
+    /// Plans a prune and checks its deletes. A path that ends in a slash is an empty folder, and a
+    /// key with `!` has a lease.
     fn excess(paths: &'static str, keys: &str, limit: Option<usize>) -> Option<ExcessivePrune> {
         let prefix = DirPrefix::parse("app").unwrap();
         let mut source = PushDirectory::default();

@@ -1,6 +1,10 @@
-//! Writes the keys below a prefix as files, and then runs a command, typically to reload a program: `mokv pull`.
+//! Writes the keys below a prefix as files, and then runs a command, typically to reload a program:
+//! `mokv pull`.
 //!
-//! The directory is a symbolic link, which each pull switches atomically to a complete new set of files. With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores. Each round writes the cache's latest state, so all changes that arrive during a slow command result in a single switch.
+//! The directory is a symbolic link, which each pull switches atomically to a complete new set of
+//! files. With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores.
+//! Each round writes the cache's latest state, so all changes that arrive during a slow command
+//! result in a single switch.
 //!
 //! | if | the pull |
 //! |---|---|
@@ -22,19 +26,20 @@ use serde_json::json;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Level;
 
-use super::paths::{FileMap, MAX_ATTEMPTS, DirPrefix, check_path, is_folder};
+use super::paths::{DirPrefix, FileMap, MAX_ATTEMPTS, check_path, is_folder};
 use super::record::{PullOrigin, PullRecord};
 use super::target::{self, PullDirectory};
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::watch::check_command;
-use crate::cli::exit::{CliError, CliExitCode, print_with_advice, failed, note, usage, warning};
-use crate::cli::file::{with_path, absolute};
+use crate::cli::exit::{CliError, CliExitCode, failed, note, print_with_advice, usage, warning};
+use crate::cli::file::{absolute, with_path};
 use crate::cli::output::{OutputFormat, print_with};
-use crate::cli::process::job::{self, ProcessGroupMode, ChildJob};
+use crate::cli::process::job::{self, ChildJob, ProcessGroupMode};
 use crate::cli::process::signals::SignalReceiver;
-use crate::cli::quoting::{quote, shell_word, display_name};
+use crate::cli::quoting::{display_name, quote, shell_word};
 
-/// The delay before a failed round is retried. It doubles for as long as the same files keep failing.
+/// The delay before a failed round is retried. It doubles for as long as the same files keep
+/// failing.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// If the command runs for longer than this, the pull logs a warning and keeps waiting.
@@ -42,7 +47,8 @@ const SLOW_COMMAND_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// The permissions of the files without `--mode`.
 const DEFAULT_MODE: u32 = 0o600;
-/// The reason for skipping a key that had a file and now has a lease. Unlike the other reasons, it does not make the pull fail, because a pull never writes keys with a lease.
+/// The reason for skipping a key that had a file and now has a lease. Unlike the other reasons, it
+/// does not make the pull fail, because a pull never writes keys with a lease.
 const LEASED_REASON: &str = "it now has a lease";
 
 const HELP: &str = "\
@@ -91,7 +97,9 @@ pub(crate) struct PullArgs {
 }
 
 impl PullArgs {
-    /// Returns a `Mirror` of the prefix. If `last` is the record of an earlier pull of the same prefix, the mirror continues from it. A restarted pull can thus detect a cluster that has lost its data, instead of accepting it as the latest state.
+    /// Returns a `Mirror` of the prefix. If `last` is the record of an earlier pull of the same
+    /// prefix, the mirror continues from it. A restarted pull can thus detect a cluster that has
+    /// lost its data, instead of accepting it as the latest state.
     fn mirror(&self, client: &Client, last: Option<PullRecord>) -> Mirror {
         let mirror = client.mirror(Keys::prefix(&self.prefix.0));
         let Some(last) = last.filter(|last| last.prefix.0 == self.prefix.0) else { return mirror };
@@ -100,7 +108,8 @@ impl PullArgs {
         mirror.after(revision, last.keys).of_cluster(cluster_id).gone_back(last.is_rolled_back)
     }
 
-    /// Formats this invocation with `flag` added, as advice in a message. Leaves out the user's command, because its arguments may contain a secret.
+    /// Formats this invocation with `flag` added, as advice in a message. Leaves out the user's
+    /// command, because its arguments may contain a secret.
     fn command_with_flag(&self, flag: &'static str) -> String {
         let flags =
             [("watch", self.watch), ("force", self.force), ("allow-skipped", self.allow_skipped)];
@@ -112,14 +121,17 @@ impl PullArgs {
             advice = advice.option("mode", format!("{:o}", self.mode));
         }
 
-        // For `mokv pull`, `--` starts the user's command, so it cannot be used to end the options. The operands are therefore appended by hand.
+        // For `mokv pull`, `--` starts the user's command, so it cannot be used to end the options.
+        // The operands are therefore appended by hand.
         let dir = absolute(&self.dir);
         let [prefix, dir] = [self.prefix.0.as_bytes(), dir.as_os_str().as_bytes()].map(shell_word);
         let rest = if self.command.is_empty() { "" } else { ", followed by -- and your command" };
         format!("`{advice} {prefix} {dir}`{rest}")
     }
 
-    /// Rejects a prefix that is a parent of the last pull's prefix. That is the result of an unset variable in `app/$ENV`: every file would move into a subfolder, next to the files of all other environments.
+    /// Rejects a prefix that is a parent of the last pull's prefix. That is the result of an unset
+    /// variable in `app/$ENV`: every file would move into a subfolder, next to the files of all
+    /// other environments.
     fn check_prefix(&self, last: &PullRecord) -> Result<(), CliError> {
         let last = &last.prefix.0;
         let prefix = &self.prefix.0;
@@ -130,7 +142,10 @@ impl PullArgs {
         let last = quote(last);
         let prefix = quote(prefix);
         let error = usage!("{dir} has the keys below {last}, and {prefix} is a parent of that");
-        Err(error.with_remedy(format!("if no variable is unset, run {}", self.command_with_flag("force"))))
+        Err(error.with_remedy(format!(
+            "if no variable is unset, run {}",
+            self.command_with_flag("force")
+        )))
     }
 }
 
@@ -144,11 +159,14 @@ struct DirectoryPuller<'a> {
     args: &'a PullArgs,
     target: PullDirectory,
     signals: SignalReceiver,
-    /// The keys that the last round skipped, with the reasons. They are remembered so that each gets only one warning.
+    /// The keys that the last round skipped, with the reasons. They are remembered so that each
+    /// gets only one warning.
     skipped: BTreeMap<Bytes, String>,
-    /// The errors that were reported since the cluster last responded, at most one of each kind. The most recent is last.
+    /// The errors that were reported since the cluster last responded, at most one of each kind.
+    /// The most recent is last.
     reported_errors: Vec<Error>,
-    /// True if the JSON line for the last switch could not be printed. Without `--watch`, the pull then exits with a failure after running the command.
+    /// True if the JSON line for the last switch could not be printed. Without `--watch`, the pull
+    /// then exits with a failure after running the command.
     has_lost_output: bool,
 }
 
@@ -179,7 +197,8 @@ struct RetrySchedule {
 impl RetrySchedule {
     const NONE: RetrySchedule = RetrySchedule { at: None, backoff: INITIAL_BACKOFF };
 
-    /// Returns the new schedule, given the result of a round: no retry after a success, and a longer backoff after a failure. A fatal failure is returned, and ends the pull.
+    /// Returns the new schedule, given the result of a round: no retry after a success, and a
+    /// longer backoff after a failure. A fatal failure is returned, and ends the pull.
     fn after_round(self, round: Result<(), PullFailure>) -> Result<RetrySchedule, PullFailure> {
         match round {
             Ok(()) => return Ok(RetrySchedule::NONE),
@@ -214,7 +233,14 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
 
         let signals = SignalReceiver::forwarded()?;
         let (skipped, reported_errors) = Default::default();
-        let puller = DirectoryPuller { args, target, signals, skipped, reported_errors, has_lost_output: false };
+        let puller = DirectoryPuller {
+            args,
+            target,
+            signals,
+            skipped,
+            reported_errors,
+            has_lost_output: false,
+        };
         let mirror = args.mirror(&client, last);
         let result = if args.watch {
             puller.run_watch(mirror.into_cache()).await
@@ -230,7 +256,8 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
 }
 
 impl DirectoryPuller<'_> {
-    /// Pulls once. Unlike `--watch`, it fails if the cluster was rolled back, the prefix is empty, or keys were skipped.
+    /// Pulls once. Unlike `--watch`, it fails if the cluster was rolled back, the prefix is empty,
+    /// or keys were skipped.
     async fn run_once(mut self, mirror: Mirror) -> Result<(), PullFailure> {
         let (origin, pairs) = match self.unless_signalled(read_with_retries(mirror)).await? {
             Err(error) if error.is_gone_back() => {
@@ -251,14 +278,24 @@ impl DirectoryPuller<'_> {
 
         let skipped_count = self.skipped.values().filter(|reason| *reason != LEASED_REASON).count();
         if skipped_count > 0 && !self.args.allow_skipped {
-            let error = failed!("{} lacks the skipped keys ({skipped_count})", display_name(&self.args.dir));
+            let error = failed!(
+                "{} lacks the skipped keys ({skipped_count})",
+                display_name(&self.args.dir)
+            );
             let allowing = self.args.command_with_flag("allow-skipped");
-            return Err(error.with_remedy(format!("rename or delete them, or run {allowing}")).into());
+            return Err(error
+                .with_remedy(format!("rename or delete them, or run {allowing}"))
+                .into());
         }
-        if self.has_lost_output { Err(PullFailure::Fatal(CliExitCode::Failure as i32)) } else { Ok(()) }
+        if self.has_lost_output {
+            Err(PullFailure::Fatal(CliExitCode::Failure as i32))
+        } else {
+            Ok(())
+        }
     }
 
-    /// Follows the keys for `--watch`, and starts a round whenever the files change or a retry is due.
+    /// Follows the keys for `--watch`, and starts a round whenever the files change or a retry is
+    /// due.
     async fn run_watch(mut self, mut cache: Cache) -> Result<(), PullFailure> {
         self.wait_for_keys(&mut cache).await?;
         self.reported_errors.clear();
@@ -268,8 +305,11 @@ impl DirectoryPuller<'_> {
         let mut retry = RetrySchedule::NONE;
 
         loop {
-            // After a rollback or a change of cluster, start a round even if the files are the same. The round updates the stored record, which must refer to the cluster's current history.
-            let has_resumed = cache.error().is_none() && self.reported_errors.iter().any(Error::is_gone_back);
+            // After a rollback or a change of cluster, start a round even if the files are the
+            // same. The round updates the stored record, which must refer to the cluster's current
+            // history.
+            let has_resumed =
+                cache.error().is_none() && self.reported_errors.iter().any(Error::is_gone_back);
             let origin = PullOrigin { cluster_id: cache.cluster_id(), revision: cache.revision() };
             let is_continued = origin.cluster_id == last_origin.cluster_id
                 && origin.revision >= last_origin.revision;
@@ -285,10 +325,12 @@ impl DirectoryPuller<'_> {
                 note!("following the cluster again");
             }
 
-            // Changes of locks and other leased keys also wake the cache. Compare the files, so that such a change does not cut the backoff short.
+            // Changes of locks and other leased keys also wake the cache. Compare the files, so
+            // that such a change does not cut the backoff short.
             let files = self.select_files(cache.pairs());
             if last_files.as_ref() != Some(&files) {
-                retry = RetrySchedule::NONE.after_round(self.switch_and_run(origin, &files).await)?;
+                retry =
+                    RetrySchedule::NONE.after_round(self.switch_and_run(origin, &files).await)?;
             } else if retry.is_due() {
                 retry = retry.after_round(self.switch_and_run(origin, &files).await)?;
             }
@@ -298,7 +340,9 @@ impl DirectoryPuller<'_> {
         }
     }
 
-    /// Waits until the cache has its first state. An outage or a rollback is reported and waited out, because this machine may start before its cluster, or after the cluster has lost its data. Any other error, such as a rejected login, needs the operator and ends the pull.
+    /// Waits until the cache has its first state. An outage or a rollback is reported and waited
+    /// out, because this machine may start before its cluster, or after the cluster has lost its
+    /// data. Any other error, such as a rejected login, needs the operator and ends the pull.
     async fn wait_for_keys(&mut self, cache: &mut Cache) -> Result<(), PullFailure> {
         let mut retry = RetrySchedule::NONE;
         while cache.revision() == 0 {
@@ -309,7 +353,8 @@ impl DirectoryPuller<'_> {
                 }
                 self.report_error(&error);
 
-                // An earlier pull may have switched the files without completing the command. That needs no cluster, so run it now.
+                // An earlier pull may have switched the files without completing the command. That
+                // needs no cluster, so run it now.
                 if retry.at.is_none() || retry.is_due() {
                     retry = retry.after_round(self.run_command().await)?;
                 }
@@ -320,7 +365,10 @@ impl DirectoryPuller<'_> {
     }
 
     /// Waits for `work`, unless a signal ends the pull.
-    async fn unless_signalled<T>(&mut self, work: impl Future<Output = T>) -> Result<T, PullFailure> {
+    async fn unless_signalled<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, PullFailure> {
         tokio::select! {
             biased;
             code = job::wait_between_jobs(&mut self.signals) => Err(PullFailure::Fatal(code?)),
@@ -328,16 +376,19 @@ impl DirectoryPuller<'_> {
         }
     }
 
-    /// Returns the files for `pairs`. Leaves out keys that have a lease or cannot become a file, and warns about newly skipped ones.
+    /// Returns the files for `pairs`. Leaves out keys that have a lease or cannot become a file,
+    /// and warns about newly skipped ones.
     fn select_files(&mut self, pairs: Vec<KeyValue>) -> FileMap {
         let mut files = FileMap::new();
         let mut skipped = BTreeMap::new();
 
-        // Iterate in descending order, so that `db/host` is added before `db`. The key `db` is then recognized as a folder, and skipped.
+        // Iterate in descending order, so that `db/host` is added before `db`. The key `db` is then
+        // recognized as a folder, and skipped.
         for pair in pairs.into_iter().rev().filter(|pair| !pair.key.ends_with(b"/")) {
             let path = self.args.prefix.path(&pair.key);
             if pair.lease != 0 {
-                // Keys with a lease are normally skipped silently, such as locks. Warn only if the key has a file now, because that file will disappear.
+                // Keys with a lease are normally skipped silently, such as locks. Warn only if the
+                // key has a file now, because that file will disappear.
                 if check_path(&path).is_ok()
                     && self.args.dir.join(OsStr::from_bytes(&path)).is_file()
                 {
@@ -361,8 +412,13 @@ impl DirectoryPuller<'_> {
 
     /// Runs one round: switches the directory to `files`, and runs the command.
     ///
-    /// If `files` is empty, the old files stay. Otherwise an empty cluster at the same address would remove the configuration of every program.
-    async fn switch_and_run(&mut self, origin: PullOrigin, files: &FileMap) -> Result<(), PullFailure> {
+    /// If `files` is empty, the old files stay. Otherwise an empty cluster at the same address
+    /// would remove the configuration of every program.
+    async fn switch_and_run(
+        &mut self,
+        origin: PullOrigin,
+        files: &FileMap,
+    ) -> Result<(), PullFailure> {
         let dir = display_name(&self.args.dir);
         if files.is_empty() {
             warning!("{}", self.no_files_message());
@@ -374,7 +430,8 @@ impl DirectoryPuller<'_> {
         if !has_switched {
             note!("{dir} is up to date");
         } else if self.args.client.output == Some(OutputFormat::Json) {
-            // The files have changed, so the command must run even if stdout is closed. Only remember the error.
+            // The files have changed, so the command must run even if stdout is closed. Only
+            // remember the error.
             let line = json!({"revision": origin.revision, "files": files.len()});
             let printed = CliExitCode::report(print_with(|out| out.json(&line)));
             self.has_lost_output = printed != CliExitCode::Success;
@@ -382,7 +439,8 @@ impl DirectoryPuller<'_> {
             note!("switched {dir} to revision {}", origin.revision);
         }
 
-        // Run the command before the cleanup, so that removing many old files does not delay the reload.
+        // Run the command before the cleanup, so that removing many old files does not delay the
+        // reload.
         let result = self.run_command().await;
         self.target.clean();
         result
@@ -409,7 +467,8 @@ impl DirectoryPuller<'_> {
         }
         let code = job.wait(&mut self.signals).await;
 
-        // If a signal interrupted the command, ignore its exit code: it may have handled the signal and exited with 0 before finishing its work.
+        // If a signal interrupted the command, ignore its exit code: it may have handled the signal
+        // and exited with 0 before finishing its work.
         if let Some(code) = job.interruption_code() {
             return Err(PullFailure::Fatal(code));
         }
@@ -420,7 +479,8 @@ impl DirectoryPuller<'_> {
             return Err(PullFailure::Command(code));
         }
 
-        // Record the success. If that fails, as on a full disk, only warn: returning an error would make `--watch` repeat a command that has succeeded.
+        // Record the success. If that fails, as on a full disk, only warn: returning an error would
+        // make `--watch` repeat a command that has succeeded.
         if let Err(error) = target::create_file(&done_marker, b"", 0o600) {
             warning!("{}; the command may run again", with_path(&done_marker, error));
         }
@@ -429,10 +489,14 @@ impl DirectoryPuller<'_> {
 
     fn no_files_message(&self) -> String {
         let prefix = display_name(&self.args.prefix.0);
-        format!("no key below {prefix} makes a file; {} stays as it is", display_name(&self.args.dir))
+        format!(
+            "no key below {prefix} makes a file; {} stays as it is",
+            display_name(&self.args.dir)
+        )
     }
 
-    /// Warns about an error of the cluster, unless it was already reported. A rollback is also stored in the directory's record.
+    /// Warns about an error of the cluster, unless it was already reported. A rollback is also
+    /// stored in the directory's record.
     fn report_error(&mut self, error: &Error) {
         if !record_error_if_new(&mut self.reported_errors, error) {
             return;
@@ -455,7 +519,8 @@ impl DirectoryPuller<'_> {
     }
 }
 
-/// Returns the current keys, with the cluster id and the revision at which they were read. Retries if a compaction interrupts the read.
+/// Returns the current keys, with the cluster id and the revision at which they were read. Retries
+/// if a compaction interrupts the read.
 async fn read_with_retries(mut mirror: Mirror) -> Result<(PullOrigin, Vec<KeyValue>), Error> {
     let mut attempts = 1;
     let (revision, pairs) = loop {
@@ -467,13 +532,18 @@ async fn read_with_retries(mut mirror: Mirror) -> Result<(PullOrigin, Vec<KeyVal
     Ok((PullOrigin { cluster_id: mirror.cluster_id(), revision }, pairs))
 }
 
-/// Adds `error` to `reported_errors` and returns true if it should be reported. Returns false if it repeats an earlier report.
+/// Adds `error` to `reported_errors` and returns true if it should be reported. Returns false if it
+/// repeats an earlier report.
 ///
-/// During an outage, the client alternates between members that fail in different ways, so each kind of outage is reported only once. Any other error lasts until the operator acts, so it is reported again if a different report came in between.
+/// During an outage, the client alternates between members that fail in different ways, so each
+/// kind of outage is reported only once. Any other error lasts until the operator acts, so it is
+/// reported again if a different report came in between.
 fn record_error_if_new(reported_errors: &mut Vec<Error>, error: &Error) -> bool {
     let is_same = |earlier: &Error| earlier.is_same_kind(error);
     let is_outage = CliExitCode::from(error) == CliExitCode::Unavailable;
-    if reported_errors.last().is_some_and(is_same) || is_outage && reported_errors.iter().any(is_same) {
+    if reported_errors.last().is_some_and(is_same)
+        || is_outage && reported_errors.iter().any(is_same)
+    {
         return false;
     }
 

@@ -7,13 +7,24 @@
 //!        └── another client has written between the read and the transaction ────┘
 //! ```
 //!
-//! The transaction compares the revision of every key that it changes. So it never overwrites a key that has just been given a lease, and a delayed attempt fails if its retry was already applied.
+//! The transaction compares the revision of every key that it changes. So it never overwrites a key
+//! that has just been given a lease, and a delayed attempt fails if its retry was already applied.
 //!
-//! A push writes only the differences, so two concurrent pushes that read the same state would leave a mix of both directories. The transaction therefore also compares the rest of the prefix, as far as the servers' limits allow. Afterwards the push checks the result, which covers whatever could not be compared. Two pushes thus always end as if they had run one after the other.
+//! A push writes only the differences, so two concurrent pushes that read the same state would
+//! leave a mix of both directories. The transaction therefore also compares the rest of the prefix,
+//! as far as the servers' limits allow. Afterwards the push checks the result, which covers
+//! whatever could not be compared. Two pushes thus always end as if they had run one after the
+//! other.
 //!
-//! With more than 127 files, or with frequently written keys such as locks below the prefix, readers may briefly see such a mix, until the later push has repaired it. A push with `--split` has none of these guarantees. It can also fail halfway, and then prints the changes that it made; repeating it is safe.
+//! With more than 127 files, or with frequently written keys such as locks below the prefix,
+//! readers may briefly see such a mix, until the later push has repaired it. A push with `--split`
+//! has none of these guarantees. It can also fail halfway, and then prints the changes that it
+//! made; repeating it is safe.
 //!
-//! After a prune, the push prints a `mokv undo` command that reverts it. That command has the client options of the push, except for the password. It reverts the push in a single revision if the old values fit into one transaction. After `--split` or a lost response, it names a range of revisions instead of one.
+//! After a prune, the push prints a `mokv undo` command that reverts it. That command has the
+//! client options of the push, except for the password. It reverts the push in a single revision if
+//! the old values fit into one transaction. After `--split` or a lost response, it names a range of
+//! revisions instead of one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,16 +37,19 @@ use mokv_client::{Client, Compare, Error, KeyValue, Keys};
 use serde_json::json;
 use tracing::Level;
 
-use super::paths::{MAX_ATTEMPTS, DirPrefix};
-use super::plan::{FileChange, DELETE, ExcessivePrune, LeasedKeyError, PushPlan};
+use super::paths::{DirPrefix, MAX_ATTEMPTS};
+use super::plan::{DELETE, ExcessivePrune, FileChange, LeasedKeyError, PushPlan};
 use super::source::{self, PushDirectory};
 use crate::backup::undo::UndoRange;
-use crate::cli::client::ClientArgs;
-use crate::cli::bulk::txn_limits::{MAX_BATCH_BYTES, MAX_BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since};
 use crate::cli::bulk::request_window::{BatchError, BatchedWrite, write_all};
+use crate::cli::bulk::txn_limits::{
+    MAX_BATCH_BYTES, MAX_BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn,
+    send_large_txn, unwritten_since,
+};
+use crate::cli::client::ClientArgs;
 use crate::cli::commands::undo;
-use crate::cli::exit::{CliError, print_with_advice, failed, note, warning};
-use crate::cli::file::{with_path, absolute};
+use crate::cli::exit::{CliError, failed, note, print_with_advice, warning};
+use crate::cli::file::{absolute, with_path};
 use crate::cli::output::{OutputFormat, escape, json_value, print_rows};
 use crate::cli::quoting::{SuggestedCommand, display_name};
 use crate::server::MAX_TXN_BYTES;
@@ -105,11 +119,13 @@ struct DirectoryPusher<'a> {
     unconfirmed_changes: RefCell<Vec<FileChange>>,
     /// The error of the last write with an unknown outcome.
     unconfirmed_error: RefCell<String>,
-    /// The revision that was read before the first write with an unknown outcome. If that write was applied, its revision is higher.
+    /// The revision that was read before the first write with an unknown outcome. If that write was
+    /// applied, its revision is higher.
     unconfirmed_base: Option<u64>,
     /// The range of revisions that contains all applied changes, for the printed undo command.
     written_range: Cell<Option<UndoRange>>,
-    /// True once a quota has rejected a write. The changes that use no extra space are then written first.
+    /// True once a quota has rejected a write. The changes that use no extra space are then written
+    /// first.
     is_quota_full: bool,
 }
 
@@ -142,10 +158,14 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
         };
 
         if !pusher.applied_changes.borrow().is_empty() {
-            // Ignore an output error such as a closed pipe, so that the error of the push is returned.
+            // Ignore an output error such as a closed pipe, so that the error of the push is
+            // returned.
             let _unread = pusher.print();
             pusher.print_undo_command();
-            note!("the push stopped after {} changes; repeat it", pusher.applied_changes.borrow().len());
+            note!(
+                "the push stopped after {} changes; repeat it",
+                pusher.applied_changes.borrow().len()
+            );
         }
 
         if pusher.unconfirmed_changes.borrow().is_empty() {
@@ -162,7 +182,8 @@ impl PushArgs {
         self.dir.join(OsStr::from_bytes(path))
     }
 
-    /// Returns this invocation as a command line for a message, with `max_delete` as its `--max-delete`.
+    /// Returns this invocation as a command line for a message, with `max_delete` as its
+    /// `--max-delete`.
     fn command(&self, max_delete: Option<usize>) -> SuggestedCommand {
         let dir = absolute(&self.dir);
         let push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
@@ -174,7 +195,8 @@ impl PushArgs {
 }
 
 impl DirectoryPusher<'_> {
-    /// Reads the keys, plans and writes, and repeats that until the keys equal the files or the attempts run out.
+    /// Reads the keys, plans and writes, and repeats that until the keys equal the files or the
+    /// attempts run out.
     async fn push_until_equal(&mut self) -> Result<(), CliError> {
         let mut conflicted_changes = Vec::new();
         for attempt in 0..MAX_ATTEMPTS {
@@ -191,8 +213,10 @@ impl DirectoryPusher<'_> {
 
             // If a change with an unknown outcome is missing from the new plan, it was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
-            let applied =
-                self.unconfirmed_changes.get_mut().extract_if(.., |change| !needed.contains(&change.key));
+            let applied = self
+                .unconfirmed_changes
+                .get_mut()
+                .extract_if(.., |change| !needed.contains(&change.key));
             let applied = Vec::from_iter(applied);
             if let Some(base) = self.unconfirmed_base.filter(|_| !applied.is_empty()) {
                 self.record_applied(&applied);
@@ -204,14 +228,18 @@ impl DirectoryPusher<'_> {
                 return Ok(());
             }
 
-            // Normally the transaction compares the whole prefix. But if the plan equals that of the last failed attempt, the conflict was on other keys below the prefix, such as locks. Those could fail every attempt, so compare only the changed keys. Do the same if the prefix has too many keys to compare.
+            // Normally the transaction compares the whole prefix. But if the plan equals that of
+            // the last failed attempt, the conflict was on other keys below the prefix, such as
+            // locks. Those could fail every attempt, so compare only the changed keys. Do the same
+            // if the prefix has too many keys to compare.
             let guards = if *changes == conflicted_changes || stored.len() > MAX_GUARDED_KEYS {
                 Vec::new()
             } else {
                 self.prefix_guards(&plan, revision)
             };
 
-            // If an earlier attempt got no response, the link may be too slow for one large transaction. Split it at once, if that is allowed.
+            // If an earlier attempt got no response, the link may be too slow for one large
+            // transaction. Split it at once, if that is allowed.
             let is_large = total_bytes(changes) > MAX_BATCH_BYTES;
             let outcome = if self.args.split && is_large && self.unconfirmed_base.is_some() {
                 Ok(PushTxnOutcome::TooLarge)
@@ -259,9 +287,11 @@ impl DirectoryPusher<'_> {
         })
     }
 
-    /// Returns compares that fail if the keys below the prefix have changed since `revision`. The most important come first, because a large transaction may drop the rest.
+    /// Returns compares that fail if the keys below the prefix have changed since `revision`. The
+    /// most important come first, because a large transaction may drop the rest.
     ///
-    /// One compare of the whole range detects every put. It cannot detect a delete, so the changed keys, and as many unchanged keys as fit, get compares of their own.
+    /// One compare of the whole range detects every put. It cannot detect a delete, so the changed
+    /// keys, and as many unchanged keys as fit, get compares of their own.
     fn prefix_guards(&self, plan: &PushPlan, revision: u64) -> Vec<Compare> {
         let mut guards = vec![unwritten_since(Keys::prefix(&self.args.prefix.0), revision)];
         guards.extend(plan.changes.iter().map(FileChange::guard));
@@ -271,12 +301,17 @@ impl DirectoryPusher<'_> {
         guards
     }
 
-    /// Returns whether the keys equalled the files at the revision of the push's transaction. `read_revision` is the revision on which its plan was based; if no other write came in between, no check is needed.
+    /// Returns whether the keys equalled the files at the revision of the push's transaction.
+    /// `read_revision` is the revision on which its plan was based; if no other write came in
+    /// between, no check is needed.
     ///
-    /// Later writes are ignored on purpose. Otherwise two concurrent pushes could overwrite each other forever.
+    /// Later writes are ignored on purpose. Otherwise two concurrent pushes could overwrite each
+    /// other forever.
     async fn matches_files_after_write(&self, read_revision: u64) -> Result<bool, CliError> {
         let written = self.written_range.get().and_then(|written| written.until);
-        let Some(written) = written.filter(|written| *written > read_revision + 1) else { return Ok(true) };
+        let Some(written) = written.filter(|written| *written > read_revision + 1) else {
+            return Ok(true);
+        };
 
         match self.args.prefix.read_at(&self.client, written).await {
             Ok((_, stored)) => Ok(self.plan(&stored)?.changes.is_empty()),
@@ -285,23 +320,25 @@ impl DirectoryPusher<'_> {
         }
     }
 
-    /// Fails if the prune would delete more keys than allowed. The deletes that earlier attempts have applied count too.
+    /// Fails if the prune would delete more keys than allowed. The deletes that earlier attempts
+    /// have applied count too.
     fn check_deletes(&self, plan: &PushPlan) -> Result<(), CliError> {
         let planned = plan.changes.iter().filter(|change| change.value.is_none());
         let deleted_keys = self.deleted_keys();
         let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(&deleted_keys));
-        let reason = match plan.check_prune(&keys, &self.source, &self.args.prefix, self.args.max_delete)
-        {
-            None => return Ok(()),
-            Some(ExcessivePrune::AboveLimit(limit)) => format!("--max-delete is {limit}"),
-            Some(ExcessivePrune::MostOf(all)) => format!("that is more than half of the {all}"),
-            Some(ExcessivePrune::EmptyFolder(path)) => {
-                format!("the folder {} is empty", display_name(self.args.file_path(&path)))
-            }
-        };
+        let reason =
+            match plan.check_prune(&keys, &self.source, &self.args.prefix, self.args.max_delete) {
+                None => return Ok(()),
+                Some(ExcessivePrune::AboveLimit(limit)) => format!("--max-delete is {limit}"),
+                Some(ExcessivePrune::MostOf(all)) => format!("that is more than half of the {all}"),
+                Some(ExcessivePrune::EmptyFolder(path)) => {
+                    format!("the folder {} is empty", display_name(self.args.file_path(&path)))
+                }
+            };
 
         let first = display_name(keys.first().expect("an excess has keys"));
-        let effect = if self.applied_changes.borrow().is_empty() { ", so nothing was written" } else { "" };
+        let effect =
+            if self.applied_changes.borrow().is_empty() { ", so nothing was written" } else { "" };
         let count = keys.len();
         let push = self.args.command(Some(keys.len()));
         let advice =
@@ -312,7 +349,11 @@ impl DirectoryPusher<'_> {
 
     fn deleted_keys(&self) -> Vec<Bytes> {
         let applied_changes = self.applied_changes.borrow();
-        applied_changes.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key.clone()).collect()
+        applied_changes
+            .iter()
+            .filter(|(_, kind)| **kind == DELETE)
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     fn record_applied(&self, changes: &[FileChange]) {
@@ -321,7 +362,8 @@ impl DirectoryPusher<'_> {
             .extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
     }
 
-    /// Extends the range of written revisions to include those after `base`, up to and including `until`.
+    /// Extends the range of written revisions to include those after `base`, up to and including
+    /// `until`.
     fn record_revisions(&self, base: u64, until: u64) {
         let new = UndoRange { base, until: Some(until), timeline: None };
         let old = self.written_range.get().unwrap_or(new);
@@ -332,12 +374,16 @@ impl DirectoryPusher<'_> {
         }));
     }
 
-    /// Writes `changes` in several transactions, after a single one was rejected. Fails if the user did not pass `--split`, or if one file alone is too large. Returns true if all changes were applied, and false if the push must plan again.
+    /// Writes `changes` in several transactions, after a single one was rejected. Fails if the user
+    /// did not pass `--split`, or if one file alone is too large. Returns true if all changes were
+    /// applied, and false if the push must plan again.
     async fn write_split(&mut self, changes: &[FileChange]) -> Result<bool, CliError> {
         // Probe the largest change first. If it does not fit alone, splitting cannot help.
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
-        if let PushTxnOutcome::TooLarge = self.send(std::slice::from_ref(largest), &[], true).await? {
+        if let PushTxnOutcome::TooLarge =
+            self.send(std::slice::from_ref(largest), &[], true).await?
+        {
             return Err(self.too_large_error(largest));
         }
         if !self.args.split {
@@ -349,8 +395,11 @@ impl DirectoryPusher<'_> {
             return Err(with_path(&self.args.dir, problem).with_remedy(advice));
         }
 
-        // Write the puts before the deletes, so that a renamed file is always readable under one of its keys. If a quota is full, write the changes that use no extra space first instead.
-        let is_early = |change: &FileChange| if self.is_quota_full { !change.grows } else { change.value.is_some() };
+        // Write the puts before the deletes, so that a renamed file is always readable under one of
+        // its keys. If a quota is full, write the changes that use no extra space first instead.
+        let is_early = |change: &FileChange| {
+            if self.is_quota_full { !change.grows } else { change.value.is_some() }
+        };
         let (early, late): (Vec<_>, Vec<_>) = changes.iter().cloned().partition(is_early);
         for changes in [early, late] {
             match self.write_in_batches(changes).await {
@@ -368,7 +417,8 @@ impl DirectoryPusher<'_> {
         Ok(true)
     }
 
-    /// Writes `changes` in several concurrent transactions. Starts no further one after a transaction is outdated, and returns once all have completed.
+    /// Writes `changes` in several concurrent transactions. Starts no further one after a
+    /// transaction is outdated, and returns once all have completed.
     async fn write_in_batches(&self, changes: Vec<FileChange>) -> Result<PushTxnOutcome, CliError> {
         let is_outdated = Cell::new(false);
         let changes = changes.into_iter().take_while(|_| !is_outdated.get());
@@ -376,7 +426,9 @@ impl DirectoryPusher<'_> {
             match self.write_at_once(batch, &[]).await? {
                 PushTxnOutcome::Accepted => {}
                 PushTxnOutcome::Outdated => is_outdated.set(true),
-                PushTxnOutcome::TooLarge => return Err(BatchError::TooLarge(self.too_large_error(&batch[0]))),
+                PushTxnOutcome::TooLarge => {
+                    return Err(BatchError::TooLarge(self.too_large_error(&batch[0])));
+                }
             }
             Ok(())
         })
@@ -384,8 +436,13 @@ impl DirectoryPusher<'_> {
         Ok(if is_outdated.get() { PushTxnOutcome::Outdated } else { PushTxnOutcome::Accepted })
     }
 
-    /// Writes `changes` in one transaction, and records them as applied or unconfirmed. A dry run writes nothing, and only probes whether a large transaction would fit.
-    async fn write_at_once(&self, changes: &[FileChange], guards: &[Compare]) -> Result<PushTxnOutcome, Error> {
+    /// Writes `changes` in one transaction, and records them as applied or unconfirmed. A dry run
+    /// writes nothing, and only probes whether a large transaction would fit.
+    async fn write_at_once(
+        &self,
+        changes: &[FileChange],
+        guards: &[Compare],
+    ) -> Result<PushTxnOutcome, Error> {
         let is_dry_run = self.args.dry_run;
         let is_small = changes.len() <= MAX_BATCH_KEYS && total_bytes(changes) <= MAX_BATCH_BYTES;
         let result = if is_dry_run && is_small {
@@ -408,9 +465,12 @@ impl DirectoryPusher<'_> {
         }
     }
 
-    /// Sends `changes` in the first transaction layout that is within the servers' limits. It tries a flat and a nested layout with `guards`, if there are any, and then both again with only the compares of the changed keys.
+    /// Sends `changes` in the first transaction layout that is within the servers' limits. It tries
+    /// a flat and a nested layout with `guards`, if there are any, and then both again with only
+    /// the compares of the changed keys.
     ///
-    /// With `is_probe`, the first compare is replaced by one that always fails. The servers then check their limits, but write nothing.
+    /// With `is_probe`, the first compare is replaced by one that always fails. The servers then
+    /// check their limits, but write nothing.
     async fn send(
         &self,
         changes: &[FileChange],
@@ -424,7 +484,9 @@ impl DirectoryPusher<'_> {
         let writes = Vec::from_iter(changes.iter().map(FileChange::operation));
         let change_guards = Vec::from_iter(changes.iter().map(FileChange::guard));
         let choices = [guards, &change_guards].into_iter().filter(|guards| !guards.is_empty());
-        for (guards, layout) in choices.flat_map(|guards| [flat_txn, nested_txn].map(|layout| (guards, layout))) {
+        for (guards, layout) in
+            choices.flat_map(|guards| [flat_txn, nested_txn].map(|layout| (guards, layout)))
+        {
             let mut request = layout(guards, &writes);
             if is_probe {
                 request.compare[0] = Compare::revision(&changes[0].key).less_than(0);
@@ -461,7 +523,9 @@ impl DirectoryPusher<'_> {
 
     fn print(&self) -> Result<(), CliError> {
         let applied_changes = self.applied_changes.borrow();
-        let rows = applied_changes.iter().map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
+        let rows = applied_changes
+            .iter()
+            .map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
         let changes = applied_changes.iter().map(|(key, kind)| {
             let (key, encoding) = json_value(key);
             json!({"change": kind, "key": key, "key_encoding": encoding})
@@ -479,9 +543,12 @@ impl DirectoryPusher<'_> {
         Ok(())
     }
 
-    /// Prints the `mokv undo` command that reverts this push, if the push has deleted keys. It goes to stderr, because scripts parse the list of changes on stdout.
+    /// Prints the `mokv undo` command that reverts this push, if the push has deleted keys. It goes
+    /// to stderr, because scripts parse the list of changes on stdout.
     fn print_undo_command(&self) {
-        let Some(written_range) = self.written_range.get().filter(|_| !self.deleted_keys().is_empty()) else {
+        let Some(written_range) =
+            self.written_range.get().filter(|_| !self.deleted_keys().is_empty())
+        else {
             return;
         };
 

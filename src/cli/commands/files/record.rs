@@ -1,10 +1,18 @@
 //! Stores what the last `mokv pull` has read, in three files of the pull's hidden state directory.
 //!
-//! Without this record, a restarted pull could not detect that the cluster has lost its data, and would replace the files with whatever the cluster has now.
+//! Without this record, a restarted pull could not detect that the cluster has lost its data, and
+//! would replace the files with whatever the cluster has now.
 //!
-//! - The file `last` has the revision, the prefix and the path of each pulled file, each followed by a zero byte. It is overwritten in place, which also works on a full disk; a truncated file merely lists fewer paths. It is synced, because one power failure can both empty the cluster and restart the pull.
-//! - The file `cluster` has the cluster id in hex, and a newline. A changed id reveals an emptied cluster even if that has already compacted the recorded revision. Releases up to 0.12.0 neither write nor read this file.
-//! - The empty file `gone-back` records that a pull found the cluster rolled back, and lacking most of the recorded keys. A later pull could not always detect that again: a rebuilt etcd keeps its id, and may compact the recorded revision.
+//! - The file `last` has the revision, the prefix and the path of each pulled file, each followed
+//!   by a zero byte. It is overwritten in place, which also works on a full disk; a truncated file
+//!   merely lists fewer paths. It is synced, because one power failure can both empty the cluster
+//!   and restart the pull.
+//! - The file `cluster` has the cluster id in hex, and a newline. A changed id reveals an emptied
+//!   cluster even if that has already compacted the recorded revision. Releases up to 0.12.0
+//!   neither write nor read this file.
+//! - The empty file `gone-back` records that a pull found the cluster rolled back, and lacking most
+//!   of the recorded keys. A later pull could not always detect that again: a rebuilt etcd keeps
+//!   its id, and may compact the recorded revision.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -13,7 +21,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::paths::{FileMap, DirPrefix};
+use super::paths::{DirPrefix, FileMap};
 
 const LAST_FILE: &str = "last";
 const CLUSTER_FILE: &str = "cluster";
@@ -54,7 +62,10 @@ impl PullRecord {
         files: &FileMap,
     ) -> io::Result<()> {
         overwrite(&state_dir.join(LAST_FILE), &PullRecord::encode(origin.revision, prefix, files))?;
-        overwrite(&state_dir.join(CLUSTER_FILE), format!("{:016x}\n", origin.cluster_id).as_bytes())?;
+        overwrite(
+            &state_dir.join(CLUSTER_FILE),
+            format!("{:016x}\n", origin.cluster_id).as_bytes(),
+        )?;
         match fs::remove_file(state_dir.join(ROLLED_BACK_FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,
@@ -92,7 +103,8 @@ fn read_cluster_id(state_dir: &Path) -> Option<u64> {
     u64::from_str_radix(text.strip_suffix('\n')?, 16).ok()
 }
 
-/// Writes `bytes` to `path` in place, and syncs the file. Does nothing if the file already has these bytes.
+/// Writes `bytes` to `path` in place, and syncs the file. Does nothing if the file already has
+/// these bytes.
 fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if fs::read(path).is_ok_and(|existing| existing == bytes) {
         return Ok(());
@@ -112,7 +124,8 @@ mod tests {
     fn a_record_without_a_whole_cluster_id_is_read_with_an_unknown_one() {
         let state_dir = tempfile::tempdir().unwrap();
         let read = || {
-            let PullOrigin { cluster_id, revision } = PullRecord::read(state_dir.path()).unwrap().origin;
+            let PullOrigin { cluster_id, revision } =
+                PullRecord::read(state_dir.path()).unwrap().origin;
             (cluster_id, revision)
         };
 
@@ -121,7 +134,8 @@ mod tests {
         assert_eq!(read(), (0, 5));
 
         let origin = PullOrigin { cluster_id: u64::MAX, revision: 6 };
-        PullRecord::write(state_dir.path(), origin, &DirPrefix("app/".to_owned()), &FileMap::new()).unwrap();
+        PullRecord::write(state_dir.path(), origin, &DirPrefix("app/".to_owned()), &FileMap::new())
+            .unwrap();
         assert_eq!(read(), (u64::MAX, 6));
 
         fs::write(state_dir.path().join(CLUSTER_FILE), "ffff").unwrap();

@@ -1,4 +1,5 @@
-//! Updates the directory of `mokv pull` atomically. That directory is a symbolic link to a generation: a numbered folder with one complete set of files.
+//! Updates the directory of `mokv pull` atomically. That directory is a symbolic link to a
+//! generation: a numbered folder with one complete set of files.
 //!
 //! ```text
 //!   conf -> .conf.mokv/8
@@ -12,7 +13,11 @@
 //!       9/, link, old/   a switch in progress, or leftovers of a killed pull
 //! ```
 //!
-//! A generation is synced to disk before the link points to it, and is never changed afterwards. It consists only of newly created folders and regular files, so no write can follow a symbolic link. Generations are numbered by a counter and not by revision, because revisions can repeat after a restore. If a leftover cannot be removed, the pull warns, and the counter skips its number.
+//! A generation is synced to disk before the link points to it, and is never changed afterwards. It
+//! consists only of newly created folders and regular files, so no write can follow a symbolic
+//! link. Generations are numbered by a counter and not by revision, because revisions can repeat
+//! after a restore. If a leftover cannot be removed, the pull warns, and the counter skips its
+//! number.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -28,14 +33,15 @@ use nix::libc::SYS_fchownat;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
 use rustix::process::geteuid;
 
-use super::paths::{FileMap, DirPrefix, check_path, parent_folders, is_folder};
+use super::paths::{DirPrefix, FileMap, check_path, is_folder, parent_folders};
 use super::record::{PullOrigin, PullRecord};
 use crate::cli::exit::{CliError, warning};
-use crate::cli::file::{with_path, directory_of};
+use crate::cli::file::{directory_of, with_path};
 use crate::cli::quoting::display_name;
 use crate::server::seccomp;
 
-/// Up to this many files are synced one by one. For more, a single `syncfs` is faster, although it also waits for the writes of other programs.
+/// Up to this many files are synced one by one. For more, a single `syncfs` is faster, although it
+/// also waits for the writes of other programs.
 const MAX_INDIVIDUAL_SYNCS: usize = 100;
 /// The setgid mode bit. New files in a folder with this bit inherit the folder's group.
 const SET_GROUP_ID: u32 = 0o2000;
@@ -54,9 +60,11 @@ pub(super) struct PullDirectory {
     /// The open state directory. The lock is held for as long as this file is open.
     state_dir_handle: File,
     file_mode: u32,
-    /// The number of the generation before the current one. The cleanup keeps it for programs that are still reading it.
+    /// The number of the generation before the current one. The cleanup keeps it for programs that
+    /// are still reading it.
     previous_generation: u64,
-    /// The leftovers that the last cleanup could not remove. They are remembered so that each gets only one warning.
+    /// The leftovers that the last cleanup could not remove. They are remembered so that each gets
+    /// only one warning.
     unremovable: BTreeSet<PathBuf>,
 }
 
@@ -65,10 +73,14 @@ impl PullDirectory {
     pub(super) fn open(dir: &Path, file_mode: u32) -> Result<PullDirectory, CliError> {
         let name = dir.file_name().ok_or_else(|| unusable_error(dir, "it cannot become a link"))?;
 
-        // Remove any trailing slash. With one, every system call would follow the link instead of acting on it.
+        // Remove any trailing slash. With one, every system call would follow the link instead of
+        // acting on it.
         let link = dir.with_file_name(name);
-        let state_dir =
-            dir.with_file_name(OsString::from_iter([".".as_ref(), name, STATE_DIR_SUFFIX.as_ref()]));
+        let state_dir = dir.with_file_name(OsString::from_iter([
+            ".".as_ref(),
+            name,
+            STATE_DIR_SUFFIX.as_ref(),
+        ]));
 
         // Reject an unusable directory before creating anything next to it.
         current_generation(&link, &state_dir)?;
@@ -81,14 +93,27 @@ impl PullDirectory {
 
         let state_dir_handle = lock_state_dir(&link, &state_dir, file_mode)?;
         let previous_generation = current_generation(&link, &state_dir)?.saturating_sub(1);
-        Ok(PullDirectory { link, state_dir, state_dir_handle, file_mode, previous_generation, unremovable: BTreeSet::new() })
+        Ok(PullDirectory {
+            link,
+            state_dir,
+            state_dir_handle,
+            file_mode,
+            previous_generation,
+            unremovable: BTreeSet::new(),
+        })
     }
 
-    /// Writes `files` as a new generation, and switches the link to it. Returns false, and changes nothing, if the current generation already has these files. The caller should call [`PullDirectory::clean`] afterwards.
+    /// Writes `files` as a new generation, and switches the link to it. Returns false, and changes
+    /// nothing, if the current generation already has these files. The caller should call
+    /// [`PullDirectory::clean`] afterwards.
     pub(super) fn update(&mut self, files: &FileMap) -> Result<bool, CliError> {
-        // A deployment may empty the parent directory while `--watch` runs. Create the state directory again, with the group that it had.
+        // A deployment may empty the parent directory while `--watch` runs. Create the state
+        // directory again, with the group that it had.
         if !self.state_dir.exists() {
-            let former = self.state_dir_handle.metadata().map_err(|error| with_path(&self.state_dir, error))?;
+            let former = self
+                .state_dir_handle
+                .metadata()
+                .map_err(|error| with_path(&self.state_dir, error))?;
             self.state_dir_handle = lock_state_dir(&self.link, &self.state_dir, self.file_mode)?;
             if former.mode() & SET_GROUP_ID != 0 {
                 self.set_inherited_group(former.gid());
@@ -102,16 +127,17 @@ impl PullDirectory {
             return Ok(false);
         }
 
-        // Remove the leftovers of a killed pull first. They take disk space, and one may have the name that the new link needs.
+        // Remove the leftovers of a killed pull first. They take disk space, and one may have the
+        // name that the new link needs.
         self.clean();
         if let Some(group) = group {
             self.set_inherited_group(group);
         }
 
         let next = self.next_free_number(current);
-        let switched = self
-            .write_generation(next, files)
-            .and_then(|()| self.switch(current, next).map_err(|error| with_path(&self.link, error)));
+        let switched = self.write_generation(next, files).and_then(|()| {
+            self.switch(current, next).map_err(|error| with_path(&self.link, error))
+        });
 
         // After a failure, remove the incomplete generation to free its space.
         switched.inspect_err(|_| self.clean())?;
@@ -121,7 +147,8 @@ impl PullDirectory {
         Ok(true)
     }
 
-    /// Returns the path of the marker file to create once the user's command has succeeded. Returns `None` if the command need not run, because the marker exists or there is no generation yet.
+    /// Returns the path of the marker file to create once the user's command has succeeded. Returns
+    /// `None` if the command need not run, because the marker exists or there is no generation yet.
     pub(super) fn missing_done_marker(&self) -> Result<Option<PathBuf>, CliError> {
         let current = current_generation(&self.link, &self.state_dir)?;
         let marker = self.done_marker_path(current);
@@ -134,17 +161,20 @@ impl PullDirectory {
         has_files.then(|| PullRecord::read(&self.state_dir))?
     }
 
-    /// Records the cluster, the revision and the keys from which the current generation was written.
+    /// Records the cluster, the revision and the keys from which the current generation was
+    /// written.
     pub(super) fn write_record(&self, origin: PullOrigin, prefix: &DirPrefix, files: &FileMap) {
         self.warn_if_record_failed(PullRecord::write(&self.state_dir, origin, prefix, files));
     }
 
-    /// Records that the cluster was rolled back and has lost the keys of the current generation. The next [`PullDirectory::write_record`] clears the marker.
+    /// Records that the cluster was rolled back and has lost the keys of the current generation.
+    /// The next [`PullDirectory::write_record`] clears the marker.
     pub(super) fn mark_rolled_back(&self) {
         self.warn_if_record_failed(PullRecord::write_rolled_back(&self.state_dir));
     }
 
-    /// Warns if the record could not be written. That does not fail the pull, because the files themselves are correct.
+    /// Warns if the record could not be written. That does not fail the pull, because the files
+    /// themselves are correct.
     fn warn_if_record_failed(&self, written: io::Result<()>) {
         if let Err(error) = written {
             let problem = with_path(&self.state_dir, error);
@@ -160,7 +190,9 @@ impl PullDirectory {
         self.generation_path(number).with_extension("done")
     }
 
-    /// Returns the first generation number after `current` for which neither a folder nor a `.done` marker is left over. A stale marker would keep the command from running for the new generation.
+    /// Returns the first generation number after `current` for which neither a folder nor a `.done`
+    /// marker is left over. A stale marker would keep the command from running for the new
+    /// generation.
     fn next_free_number(&self, current: u64) -> u64 {
         let exists = |path: PathBuf| path.symlink_metadata().is_ok();
         let mut number = current + 1;
@@ -170,16 +202,21 @@ impl PullDirectory {
         number
     }
 
-    /// Returns the group that the next generation must have: that of the empty directory which the operator prepared, or one that the operator has assigned to the current generation. Without it, a service in that group could not read the new files.
+    /// Returns the group that the next generation must have: that of the empty directory which the
+    /// operator prepared, or one that the operator has assigned to the current generation. Without
+    /// it, a service in that group could not read the new files.
     fn wanted_group(&self) -> Option<u32> {
         let link = self.link.symlink_metadata().ok()?;
         let group = self.link.metadata().ok()?.gid();
 
-        // A generation and its link are both created in the state directory, so they start with the same group. If the groups differ now, the operator has changed the generation's.
+        // A generation and its link are both created in the state directory, so they start with the
+        // same group. If the groups differ now, the operator has changed the generation's.
         (link.is_dir() || link.gid() != group).then_some(group)
     }
 
-    /// Sets `group` and the setgid bit on the state directory, so that all new files inherit the group. This fails, often silently, if the user is not in the group, so [`PullDirectory::warn_if_wrong_group`] checks the result later.
+    /// Sets `group` and the setgid bit on the state directory, so that all new files inherit the
+    /// group. This fails, often silently, if the user is not in the group, so
+    /// [`PullDirectory::warn_if_wrong_group`] checks the result later.
     fn set_inherited_group(&self, group: u32) {
         // A seccomp filter may kill the process for calling `chown`.
         if seccomp::survives(&[SYS_fchownat]) != Ok(true) {
@@ -202,7 +239,8 @@ impl PullDirectory {
         }
     }
 
-    /// Counts the files below `folder` in the generation at `generation_dir`. Returns `None` if any of them is not in `files`, or has different contents, mode or group.
+    /// Counts the files below `folder` in the generation at `generation_dir`. Returns `None` if any
+    /// of them is not in `files`, or has different contents, mode or group.
     fn count_equal(
         &self,
         generation_dir: &Path,
@@ -234,12 +272,14 @@ impl PullDirectory {
         let generation_dir = self.generation_path(number);
         let apply_at = |path: &[u8], action: &dyn Fn(&Path) -> io::Result<()>| {
             let path = OsStr::from_bytes(path);
-            action(&generation_dir.join(path)).map_err(|error| with_path(&self.link.join(path), error))
+            action(&generation_dir.join(path))
+                .map_err(|error| with_path(&self.link.join(path), error))
         };
 
         // The set is sorted, so each folder is created before its subfolders.
-        let all_folders =
-            BTreeSet::from_iter(files.keys().flat_map(|path| parent_folders(path)).chain([&b""[..]]));
+        let all_folders = BTreeSet::from_iter(
+            files.keys().flat_map(|path| parent_folders(path)).chain([&b""[..]]),
+        );
         for folder in &all_folders {
             apply_at(folder, &|path| create_folder(path, self.file_mode))?;
         }
@@ -256,7 +296,8 @@ impl PullDirectory {
 
     /// Points the link from generation `current` to generation `number`, with an atomic rename.
     fn switch(&mut self, current: u64, number: u64) -> io::Result<()> {
-        // The link is relative, so that it also works if the parent directory is mounted into a container.
+        // The link is relative, so that it also works if the parent directory is mounted into a
+        // container.
         let state_dir = Path::new(self.state_dir.file_name().expect("the home has a name"));
         let next = self.state_dir.join(NEXT_LINK);
         symlink(state_dir.join(number.to_string()), &next)?;
@@ -270,27 +311,32 @@ impl PullDirectory {
         fs::rename(next, &self.link)?;
         self.previous_generation = current;
 
-        // Sync the rename if possible. The parent directory may be writable but not readable, and then cannot be opened.
+        // Sync the rename if possible. The parent directory may be writable but not readable, and
+        // then cannot be opened.
         File::open(directory_of(&self.link)).map_or(Ok(()), |parent| parent.sync_all())
     }
 
-    /// Removes everything that pulls have left in the state directory, except for the current generation, its marker, the previous generation and the record. A failure causes only a warning, because a leftover takes space but no program reads it.
+    /// Removes everything that pulls have left in the state directory, except for the current
+    /// generation, its marker, the previous generation and the record. A failure causes only a
+    /// warning, because a leftover takes space but no program reads it.
     pub(super) fn clean(&mut self) {
-        // Both errors can be ignored here: the next update reports a link that no pull has made, and creates a missing state directory.
+        // Both errors can be ignored here: the next update reports a link that no pull has made,
+        // and creates a missing state directory.
         let Ok(current) = current_generation(&self.link, &self.state_dir) else { return };
         let Ok(entries) = fs::read_dir(&self.state_dir) else { return };
 
         let is_leftover = |name: &str| match name.strip_suffix(".done") {
             Some(marked) => marked.parse().is_ok_and(|number: u64| number != current),
             None if name == NEXT_LINK || name == TRASH_DIR => true,
-            None => {
-                name.parse().is_ok_and(|number: u64| ![current, self.previous_generation].contains(&number))
-            }
+            None => name
+                .parse()
+                .is_ok_and(|number: u64| ![current, self.previous_generation].contains(&number)),
         };
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let mut leftovers = Vec::from_iter(names.filter(|name| is_leftover(name)));
 
-        // Remove the trash folder first, because every other folder is renamed to that name before it is deleted.
+        // Remove the trash folder first, because every other folder is renamed to that name before
+        // it is deleted.
         leftovers.sort_by_key(|name| name != TRASH_DIR);
 
         let mut unremovable = BTreeSet::new();
@@ -305,11 +351,14 @@ impl PullDirectory {
         self.unremovable = unremovable;
     }
 
-    /// Removes a file or a folder from the state directory. On failure, returns the path at which it remains.
+    /// Removes a file or a folder from the state directory. On failure, returns the path at which
+    /// it remains.
     fn remove(&self, name: &str) -> Result<(), (PathBuf, io::Error)> {
         let mut path = self.state_dir.join(name);
         let removed = if path.is_dir() {
-            // Rename the folder first, so that a slow reader gets an error instead of a generation with some files missing. overlayfs cannot rename a folder of its image, so such a folder is removed in place.
+            // Rename the folder first, so that a slow reader gets an error instead of a generation
+            // with some files missing. overlayfs cannot rename a folder of its image, so such a
+            // folder is removed in place.
             let trash = self.state_dir.join(TRASH_DIR);
             if fs::rename(&path, &trash).is_ok() {
                 path = trash;
@@ -323,7 +372,8 @@ impl PullDirectory {
 }
 
 impl Drop for PullDirectory {
-    /// Removes the state directory if it is empty, so that a pull that never wrote a generation leaves nothing behind.
+    /// Removes the state directory if it is empty, so that a pull that never wrote a generation
+    /// leaves nothing behind.
     fn drop(&mut self) {
         let _not_empty = fs::remove_dir(&self.state_dir);
     }
@@ -331,8 +381,8 @@ impl Drop for PullDirectory {
 
 /// Creates the state directory if it is missing, and locks it against other pulls.
 fn lock_state_dir(link: &Path, state_dir: &Path, file_mode: u32) -> Result<File, CliError> {
-    let created =
-        fs::create_dir_all(directory_of(state_dir)).and_then(|()| create_folder(state_dir, file_mode));
+    let created = fs::create_dir_all(directory_of(state_dir))
+        .and_then(|()| create_folder(state_dir, file_mode));
     match created {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
@@ -342,7 +392,8 @@ fn lock_state_dir(link: &Path, state_dir: &Path, file_mode: u32) -> Result<File,
         Err(error) => return Err(with_path(link, error)),
     }
 
-    // Check the owner: in a shared parent directory, another user could have created the state directory to control the files.
+    // Check the owner: in a shared parent directory, another user could have created the state
+    // directory to control the files.
     let metadata = state_dir.symlink_metadata().map_err(|error| with_path(state_dir, error))?;
     if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
         return Err(with_path(
@@ -372,7 +423,8 @@ fn is_within_generation(path: &Path) -> bool {
     real.is_some_and(|real| real.ancestors().any(|folder| is_generation(folder) == Some(true)))
 }
 
-/// Returns the number of the generation that `link` points to, or 0 if `link` is missing or an empty directory. Fails for anything else, which a pull must not replace.
+/// Returns the number of the generation that `link` points to, or 0 if `link` is missing or an
+/// empty directory. Fails for anything else, which a pull must not replace.
 fn current_generation(link: &Path, state_dir: &Path) -> Result<u64, CliError> {
     let failed = |error| with_path(link, error);
     let metadata = match link.symlink_metadata() {
@@ -382,9 +434,12 @@ fn current_generation(link: &Path, state_dir: &Path) -> Result<u64, CliError> {
 
     if metadata.is_symlink() {
         let generation_dir = link.read_link().map_err(failed)?;
-        let name = state_dir.file_name().and_then(|state_dir| generation_dir.strip_prefix(state_dir).ok()?.to_str());
+        let name = state_dir
+            .file_name()
+            .and_then(|state_dir| generation_dir.strip_prefix(state_dir).ok()?.to_str());
         let number = name.and_then(|name| name.parse().ok()).filter(|number| *number < u64::MAX);
-        return number.ok_or_else(|| unusable_error(link, "it is a link that `mokv pull` has not made"));
+        return number
+            .ok_or_else(|| unusable_error(link, "it is a link that `mokv pull` has not made"));
     }
 
     let status = statx(CWD, link, AtFlags::empty(), StatxFlags::empty());
@@ -417,7 +472,8 @@ fn create_folder(path: &Path, file_mode: u32) -> io::Result<()> {
     set_folder_mode(path, file_mode)
 }
 
-/// Sets a folder's mode so that everyone who may read files with `file_mode` may also list and enter it. Only the owner may write to it. Keeps the setgid bit.
+/// Sets a folder's mode so that everyone who may read files with `file_mode` may also list and
+/// enter it. Only the owner may write to it. Keeps the setgid bit.
 fn set_folder_mode(path: &Path, file_mode: u32) -> io::Result<()> {
     let readers = file_mode & 0o044;
     let inherited = path.metadata()?.mode() & SET_GROUP_ID;

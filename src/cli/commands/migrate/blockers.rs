@@ -1,6 +1,8 @@
-//! Finds the members and alarms of an etcd cluster that block a migration in place, for `mokv migrate check`.
+//! Finds the members and alarms of an etcd cluster that block a migration in place, for
+//! `mokv migrate check`.
 //!
-//! mökv imports the members from etcd's database, which in an older etcd can differ from the member list that it reports. For example, 3.5.1 to 3.5.19 do not store the promotion of a learner.
+//! mökv imports the members from etcd's database, which in an older etcd can differ from the member
+//! list that it reports. For example, 3.5.1 to 3.5.19 do not store the promotion of a learner.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +13,12 @@ use crate::backup::{FREEZE_MEMBER_ID, StoredCluster};
 use crate::cli::client::ClientArgs;
 use crate::cli::quoting::quote;
 
-/// Returns a message with a remedy for each problem that blocks the migration. `listed` is the response of `MemberList`, and `stored` is what etcd's database contains.
+/// Returns a message with a remedy for each problem that blocks the migration. `listed` is the
+/// response of `MemberList`, and `stored` is what etcd's database contains.
 pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArgs) -> Vec<String> {
-    let mut blockers =
-        Vec::from_iter(stored.alarms.iter().filter_map(|alarm| describe_other_alarm(*alarm, client)));
+    let mut blockers = Vec::from_iter(
+        stored.alarms.iter().filter_map(|alarm| describe_other_alarm(*alarm, client)),
+    );
 
     for member in listed {
         let name = label(member);
@@ -29,7 +33,10 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
     }
 
     let mut names = BTreeSet::new();
-    let duplicate_names = listed.iter().map(|member| &member.name).filter(|name| !name.is_empty() && !names.insert(*name));
+    let duplicate_names = listed
+        .iter()
+        .map(|member| &member.name)
+        .filter(|name| !name.is_empty() && !names.insert(*name));
     blockers.extend(BTreeSet::from_iter(duplicate_names).iter().map(|name| {
         format!(
             "several members have the name {}; restart each with a --name of its own",
@@ -37,10 +44,16 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
         )
     }));
 
-    // Up to 3.5, etcd reports the member list from its v2 store, which may differ from the database that mökv will import. Report each member on which the two disagree.
-    let member_entry = |id, urls: &[String], is_learner| (id, BTreeSet::from_iter(urls.to_vec()), is_learner);
-    let listed = listed.iter().map(|member| member_entry(member.id, &member.peer_urls, member.is_learner));
-    let stored = stored.members.iter().map(|member| member_entry(member.id, &member.peer_urls, member.is_learner));
+    // Up to 3.5, etcd reports the member list from its v2 store, which may differ from the database
+    // that mökv will import. Report each member on which the two disagree.
+    let member_entry =
+        |id, urls: &[String], is_learner| (id, BTreeSet::from_iter(urls.to_vec()), is_learner);
+    let listed =
+        listed.iter().map(|member| member_entry(member.id, &member.peer_urls, member.is_learner));
+    let stored = stored
+        .members
+        .iter()
+        .map(|member| member_entry(member.id, &member.peer_urls, member.is_learner));
     let differing = &BTreeSet::from_iter(listed) ^ &BTreeSet::from_iter(stored);
     blockers.extend(BTreeSet::from_iter(differing.iter().map(|entry| entry.0)).iter().map(|id| {
         format!(
@@ -52,7 +65,8 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
     blockers
 }
 
-/// Returns a warning if this response to `GET /v2/keys/` lists keys, or requires a login and so may hide some.
+/// Returns a warning if this response to `GET /v2/keys/` lists keys, or requires a login and so may
+/// hide some.
 pub(super) fn v2_keys_warning((status, body): (u16, String)) -> Option<String> {
     let finding = match status {
         200 if body.contains(r#""nodes":[{"#) => "has",
@@ -65,9 +79,14 @@ pub(super) fn v2_keys_warning((status, body): (u16, String)) -> Option<String> {
     ))
 }
 
-/// Returns a message with a remedy for an alarm, or `None` for the alarm that `mokv migrate freeze` raises.
-pub(super) fn describe_other_alarm((member, kind): (u64, i32), client: &ClientArgs) -> Option<String> {
-    let name = AlarmType::try_from(kind).map_or("of an unknown type", |alarm_type| alarm_type.as_str_name());
+/// Returns a message with a remedy for an alarm, or `None` for the alarm that `mokv migrate freeze`
+/// raises.
+pub(super) fn describe_other_alarm(
+    (member, kind): (u64, i32),
+    client: &ClientArgs,
+) -> Option<String> {
+    let name = AlarmType::try_from(kind)
+        .map_or("of an unknown type", |alarm_type| alarm_type.as_str_name());
     ((member, kind) != (FREEZE_MEMBER_ID, AlarmType::Corrupt.into())).then(|| {
         format!(
             "member {member:x} has the alarm {name}; fix its cause, then run `{}`",
@@ -132,7 +151,8 @@ mod tests {
 
     #[test]
     fn members_need_different_names() {
-        let blockers = causes(|listed, _| listed.iter_mut().for_each(|it| it.name = "a".to_owned()));
+        let blockers =
+            causes(|listed, _| listed.iter_mut().for_each(|it| it.name = "a".to_owned()));
         assert_eq!(blockers, [r#"several members have the name "a""#]);
     }
 

@@ -1,6 +1,8 @@
 //! Finds the members of an etcd cluster for `mokv migrate`, and connects to each of them.
 //!
-//! It probes the endpoints that the user passed first, and then the client URLs of the members that those did not reach. An address may lead to any server, for example through a load balancer, so a response is attributed to a member only if it carries that member's id and the cluster's id.
+//! It probes the endpoints that the user passed first, and then the client URLs of the members that
+//! those did not reach. An address may lead to any server, for example through a load balancer, so
+//! a response is attributed to a member only if it carries that member's id and the cluster's id.
 
 use futures_util::future::join_all;
 use mokv_client::etcdserverpb::{self as pb, MemberListResponse, ResponseHeader};
@@ -14,7 +16,8 @@ use crate::cli::quoting::quote;
 /// What a member of the etcd cluster is currently running.
 #[derive(Clone)]
 pub(super) enum EtcdMemberState {
-    /// The member runs etcd, and has served a linearizable read. The client connects to this member only.
+    /// The member runs etcd, and has served a linearizable read. The client connects to this member
+    /// only.
     Etcd(Client),
     /// The member has already been switched to mökv.
     Mokv,
@@ -51,7 +54,8 @@ impl EndpointProbe {
             Err(error) => return Err(error.into()),
         }
 
-        // etcd 3.4 has no linearizable member list. A linearizable read first ensures that the list is current.
+        // etcd 3.4 has no linearizable member list. A linearizable read first ensures that the list
+        // is current.
         let state = match catch_up(&client).await {
             Ok(_) => EtcdMemberState::Etcd(client.clone()),
             Err(error) if error.is_unauthenticated() || error.is_permission_denied() => {
@@ -74,14 +78,17 @@ impl EndpointProbe {
 }
 
 impl EtcdCluster {
-    /// Probes all `endpoints` concurrently, and then locates the remaining members. Fails unless at least one endpoint runs etcd.
+    /// Probes all `endpoints` concurrently, and then locates the remaining members. Fails unless at
+    /// least one endpoint runs etcd.
     pub(super) async fn find(
         connector: &ClientConnector,
         endpoints: Vec<String>,
     ) -> Result<EtcdCluster, CliError> {
         let mut probes = Vec::new();
         let mut failure = None;
-        let probe_endpoint = async |endpoint: String| EndpointProbe::probe(connector, &endpoint).await.map(|result| (endpoint, result));
+        let probe_endpoint = async |endpoint: String| {
+            EndpointProbe::probe(connector, &endpoint).await.map(|result| (endpoint, result))
+        };
         for probe in join_all(endpoints.into_iter().map(probe_endpoint)).await {
             match probe {
                 Ok(probe) => probes.push(probe),
@@ -144,7 +151,8 @@ impl EtcdCluster {
         self.members.iter().find(|member| matches!(member.state, EtcdMemberState::Mokv))
     }
 
-    /// Makes each member write all committed entries to its database file, and marks the members that fail as unavailable. Returns the highest flushed revision.
+    /// Makes each member write all committed entries to its database file, and marks the members
+    /// that fail as unavailable. Returns the highest flushed revision.
     pub(super) async fn flush(&mut self) -> u64 {
         let start_flush = |member: &EtcdClusterMember| {
             let client = member.client().cloned();
@@ -169,7 +177,8 @@ impl EtcdClusterMember {
         if let EtcdMemberState::Etcd(client) = &self.state { Some(client) } else { None }
     }
 
-    /// Returns a message that names the member and says why it does not serve as etcd, or `None` if it does.
+    /// Returns a message that names the member and says why it does not serve as etcd, or `None` if
+    /// it does.
     pub(super) fn problem(&self) -> Option<String> {
         let name = label(&self.listed);
         match &self.state {
@@ -188,10 +197,14 @@ pub(super) fn label(member: &pb::Member) -> String {
     }
 }
 
-/// Picks the member list from the probes, preferring that of a member with a quorum. Fails if no endpoint runs etcd, or if the endpoints belong to different clusters. `probes` must not be empty.
+/// Picks the member list from the probes, preferring that of a member with a quorum. Fails if no
+/// endpoint runs etcd, or if the endpoints belong to different clusters. `probes` must not be
+/// empty.
 fn current_list(probes: &[(String, EndpointProbe)]) -> Result<&MemberListResponse, CliError> {
     let lists = probes.iter().filter_map(|(endpoint, probe)| match probe {
-        EndpointProbe::Etcd { list, state } => Some((endpoint, list, matches!(state, EtcdMemberState::Etcd(_)))),
+        EndpointProbe::Etcd { list, state } => {
+            Some((endpoint, list, matches!(state, EtcdMemberState::Etcd(_))))
+        }
         EndpointProbe::Mokv { .. } => None,
     });
     let Some((endpoint, list, _)) = lists.clone().max_by_key(|(.., is_current)| *is_current) else {
@@ -201,7 +214,9 @@ fn current_list(probes: &[(String, EndpointProbe)]) -> Result<&MemberListRespons
         ));
     };
     let is_foreign = |(_, probe): &&(String, EndpointProbe)| match probe {
-        EndpointProbe::Etcd { list: other, .. } => header_ids(other.header).0 != header_ids(list.header).0,
+        EndpointProbe::Etcd { list: other, .. } => {
+            header_ids(other.header).0 != header_ids(list.header).0
+        }
         EndpointProbe::Mokv { name } => list.members.iter().all(|member| member.name != *name),
     };
     match probes.iter().find(is_foreign) {
@@ -212,11 +227,19 @@ fn current_list(probes: &[(String, EndpointProbe)]) -> Result<&MemberListRespons
     }
 }
 
-/// Probes the client URLs of `member` one after another, until one leads to that member. Returns the last URL that it tried, and the member's state.
-async fn probe_client_urls(connector: &ClientConnector, cluster_id: u64, member: &pb::Member) -> (String, EtcdMemberState) {
+/// Probes the client URLs of `member` one after another, until one leads to that member. Returns
+/// the last URL that it tried, and the member's state.
+async fn probe_client_urls(
+    connector: &ClientConnector,
+    cluster_id: u64,
+    member: &pb::Member,
+) -> (String, EtcdMemberState) {
     let mut last = (String::new(), "it has no client URL".to_owned());
     for url in &member.client_urls {
-        last = match EndpointProbe::probe(connector, url).await.map(|probed| probed.state_of(cluster_id, member)) {
+        last = match EndpointProbe::probe(connector, url)
+            .await
+            .map(|probed| probed.state_of(cluster_id, member))
+        {
             Ok(Some(state)) => return (url.clone(), state),
             Ok(None) => (url.clone(), format!("another server answers at {}", quote(url))),
             Err(error) => (url.clone(), error_text(&error)),
@@ -230,9 +253,12 @@ async fn catch_up(client: &Client) -> Result<Option<ResponseHeader>, Error> {
     Ok(client.range(RangeRequest::new("\0").count_only()).await?.header)
 }
 
-/// Makes one member commit its pending writes to its database file, and returns the revision that the file then has at least.
+/// Makes one member commit its pending writes to its database file, and returns the revision that
+/// the file then has at least.
 ///
-/// etcd commits its database only periodically, and before it sends a snapshot, so this requests a snapshot and reads only its first chunk. `Hash` would also commit, but it then reads the whole database while writes are paused.
+/// etcd commits its database only periodically, and before it sends a snapshot, so this requests a
+/// snapshot and reads only its first chunk. `Hash` would also commit, but it then reads the whole
+/// database while writes are paused.
 async fn flush_member(client: &Client, expected_ids: (u64, u64)) -> Result<u64, CliError> {
     let read = catch_up(client).await?;
     client.backup().await?.next().await?;
@@ -248,7 +274,8 @@ fn header_ids(header: Option<ResponseHeader>) -> (u64, u64) {
     header.map_or((0, 0), |present_header| (present_header.cluster_id, present_header.member_id))
 }
 
-/// Returns the text of an error, without the client's usual claim that nothing was changed. That claim would be false once the alarm is raised.
+/// Returns the text of an error, without the client's usual claim that nothing was changed. That
+/// claim would be false once the alarm is raised.
 pub(super) fn error_text(error: &CliError) -> String {
     let text = match error {
         CliError::Client(

@@ -6,10 +6,12 @@
 //!   thaw     find the members ────────────────────► disarm the alarm ─► flush each database
 //! ```
 //!
-//! A freeze is a `CORRUPT` alarm for a reserved member id, which makes etcd reject all writes. That alarm is the only state of a migration, so each command can safely be repeated. A mökv server imports an etcd database that has the alarm (`backup/etcd/frozen.rs`).
+//! A freeze is a `CORRUPT` alarm for a reserved member id, which makes etcd reject all writes. That
+//! alarm is the only state of a migration, so each command can safely be repeated. A mökv server
+//! imports an etcd database that has the alarm (`backup/etcd/frozen.rs`).
 
-mod members;
 mod blockers;
+mod members;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -21,7 +23,10 @@ use mokv_client::{Client, Error};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 
-use crate::backup::{self, VerifiedBackup, EtcdContents, FREEZE_MEMBER_ID, BackupFormat, StoredCluster, RestoreTarget};
+use crate::backup::{
+    self, BackupFormat, EtcdContents, FREEZE_MEMBER_ID, RestoreTarget, StoredCluster,
+    VerifiedBackup,
+};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, print_stderr, warning};
 use crate::cli::file::{PacedFile, in_temporary_directory};
@@ -72,7 +77,8 @@ struct MigrationReport {
 struct MigrationSizing {
     #[serde(flatten)]
     contents: EtcdContents,
-    /// The memory that the existing keys need. A member with a lower memory limit rejects the import.
+    /// The memory that the existing keys need. A member with a lower memory limit rejects the
+    /// import.
     min_memory_bytes: usize,
     /// A memory limit that also leaves space for new keys and history.
     recommended_memory_bytes: usize,
@@ -95,10 +101,15 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
 /// Downloads and scans a snapshot, and fails if anything blocks the migration.
 async fn check(cluster: &EtcdCluster, args: &ClientArgs) -> Result<MigrationReport, CliError> {
     let file = download(&cluster.quorum_client()?).await?;
-    cluster.members.iter().filter_map(EtcdClusterMember::problem).for_each(|text| warning!("{text}"));
+    cluster
+        .members
+        .iter()
+        .filter_map(EtcdClusterMember::problem)
+        .for_each(|text| warning!("{text}"));
     v2_warning(cluster, args).await.into_iter().for_each(|text| warning!("{text}"));
 
-    // Scan on a blocking thread, so that the runtime can keep responding to the connections' keepalive pings.
+    // Scan on a blocking thread, so that the runtime can keep responding to the connections'
+    // keepalive pings.
     let scan = spawn_blocking(move || -> Result<_, backup::BackupError> {
         let stored = StoredCluster::read(&file)?;
         Ok((stored, VerifiedBackup::open(file, false, memory_limit_bytes(0), &progress())?))
@@ -109,7 +120,12 @@ async fn check(cluster: &EtcdCluster, args: &ClientArgs) -> Result<MigrationRepo
 
     let listed = Vec::from_iter(cluster.members.iter().map(|member| member.listed.clone()));
     let mut blockers = blockers::find(&listed, &stored, args);
-    blockers.extend(backup.plan(&RestoreTarget::unlimited(BackupFormat::Mokv)).err().map(|error| error.to_string()));
+    blockers.extend(
+        backup
+            .plan(&RestoreTarget::unlimited(BackupFormat::Mokv))
+            .err()
+            .map(|error| error.to_string()),
+    );
     if !blockers.is_empty() {
         blockers.iter().for_each(|blocker| note!("{blocker}"));
         return Err(failed!("etcd cannot be migrated yet; nothing was changed"));
@@ -125,16 +141,21 @@ async fn check(cluster: &EtcdCluster, args: &ClientArgs) -> Result<MigrationRepo
     Ok(MigrationReport { frozen: stored.is_frozen(), revision: backup.summary.revision, data })
 }
 
-/// Returns a warning if any member has keys of the v2 API. A snapshot does not contain those, so they would be lost. Every member is asked, because each has its own `--enable-v2` setting.
+/// Returns a warning if any member has keys of the v2 API. A snapshot does not contain those, so
+/// they would be lost. Every member is asked, because each has its own `--enable-v2` setting.
 async fn v2_warning(cluster: &EtcdCluster, args: &ClientArgs) -> Option<String> {
     let http = args.http();
     let serving = cluster.members.iter().filter(|member| member.client().is_some());
     let endpoints = Vec::from_iter(serving.map(|member| member.endpoint.clone()));
-    let check_endpoint = move |endpoint: &String| blockers::v2_keys_warning(http.get(endpoint, "/v2/keys/")?);
-    spawn_blocking(move || endpoints.iter().find_map(check_endpoint)).await.expect("a request does not panic")
+    let check_endpoint =
+        move |endpoint: &String| blockers::v2_keys_warning(http.get(endpoint, "/v2/keys/")?);
+    spawn_blocking(move || endpoints.iter().find_map(check_endpoint))
+        .await
+        .expect("a request does not panic")
 }
 
-/// Downloads a snapshot into an unnamed temporary file, so that a killed process leaves no copy of the data on disk.
+/// Downloads a snapshot into an unnamed temporary file, so that a killed process leaves no copy of
+/// the data on disk.
 async fn download(client: &Client) -> Result<File, CliError> {
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
     let mut out = PacedFile::new(tempfile::tempfile().map_err(unwritable)?);
@@ -149,7 +170,11 @@ async fn download(client: &Client) -> Result<File, CliError> {
     Ok(out.file)
 }
 
-async fn freeze(cluster: &mut EtcdCluster, args: &ClientArgs, yes: bool) -> Result<MigrationReport, CliError> {
+async fn freeze(
+    cluster: &mut EtcdCluster,
+    args: &ClientArgs,
+    yes: bool,
+) -> Result<MigrationReport, CliError> {
     let checked = check(cluster, args).await?;
     print_stderr(FREEZE_EFFECT_MESSAGE);
     if !yes && !checked.frozen && io::stdin().is_terminal() {
@@ -166,11 +191,20 @@ async fn thaw(cluster: &mut EtcdCluster, args: &ClientArgs) -> Result<MigrationR
              docs/migrate.md"
         ));
     }
-    cluster.members.iter().filter_map(EtcdClusterMember::problem).for_each(|text| warning!("{text}"));
-    Ok(MigrationReport { frozen: false, revision: set_frozen(cluster, args, false).await?, data: None })
+    cluster
+        .members
+        .iter()
+        .filter_map(EtcdClusterMember::problem)
+        .for_each(|text| warning!("{text}"));
+    Ok(MigrationReport {
+        frozen: false,
+        revision: set_frozen(cluster, args, false).await?,
+        data: None,
+    })
 }
 
-/// Raises or disarms the freeze alarm. Waits until a majority of the members has written the change to its database file, and returns the revision.
+/// Raises or disarms the freeze alarm. Waits until a majority of the members has written the change
+/// to its database file, and returns the revision.
 async fn set_frozen(
     cluster: &mut EtcdCluster,
     args: &ClientArgs,
@@ -191,20 +225,28 @@ async fn set_frozen(
             members::error_text(&error)
         ))
     };
-    match cluster.quorum_client()?.alarm(AlarmRequest { action: action.into(), member_id, alarm }).await {
+    match cluster
+        .quorum_client()?
+        .alarm(AlarmRequest { action: action.into(), member_id, alarm })
+        .await
+    {
         Err(error @ Error::OutcomeUnknown { .. }) => return Err(unfinished(error.into())),
         changed => changed?,
     };
 
     // Flush the databases, and warn about the members that have failed since the earlier warnings.
-    let earlier_problems = Vec::from_iter(cluster.members.iter().filter_map(EtcdClusterMember::problem));
+    let earlier_problems =
+        Vec::from_iter(cluster.members.iter().filter_map(EtcdClusterMember::problem));
     let revision = cluster.flush().await;
     let client = cluster.quorum_client().map_err(unfinished)?;
     let problems = cluster.members.iter().filter_map(EtcdClusterMember::problem);
-    problems.filter(|problem| !earlier_problems.contains(problem)).for_each(|text| warning!("{text}"));
+    problems
+        .filter(|problem| !earlier_problems.contains(problem))
+        .for_each(|text| warning!("{text}"));
 
     // Read the alarms back, in case another client has changed them meanwhile.
-    let alarms = client.alarm(AlarmRequest::default()).await.map_err(|error| unfinished(error.into()))?;
+    let alarms =
+        client.alarm(AlarmRequest::default()).await.map_err(|error| unfinished(error.into()))?;
     let alarms = Vec::from_iter(alarms.iter().map(|active| (active.member_id, active.alarm)));
     if alarms.contains(&(member_id, alarm)) != frozen {
         return Err(failed!(
@@ -220,7 +262,11 @@ async fn set_frozen(
 }
 
 /// Prints the members to stdout, and the state of the cluster and the next step to stderr.
-fn print(cluster: &EtcdCluster, report: &MigrationReport, args: &ClientArgs) -> Result<(), CliError> {
+fn print(
+    cluster: &EtcdCluster,
+    report: &MigrationReport,
+    args: &ClientArgs,
+) -> Result<(), CliError> {
     let rows = cluster.members.iter().map(|EtcdClusterMember { listed, endpoint, state }| {
         let state = match state {
             EtcdMemberState::Etcd(_) if report.frozen => "frozen",
@@ -243,7 +289,9 @@ fn print(cluster: &EtcdCluster, report: &MigrationReport, args: &ClientArgs) -> 
     let MigrationReport { frozen, revision, data } = report;
     if let Some(MigrationSizing { contents, min_memory_bytes, recommended_memory_bytes }) = data {
         let mib = min_memory_bytes.div_ceil(1 << 20);
-        print_stderr(&format!("Data {contents}. The keys need {mib} MiB of each member's memory limit."));
+        print_stderr(&format!(
+            "Data {contents}. The keys need {mib} MiB of each member's memory limit."
+        ));
         let limit = recommended_memory_bytes >> 20;
         let container = (recommended_memory_bytes / 3 * 4) >> 20;
         print_stderr(&format!(
@@ -255,7 +303,9 @@ fn print(cluster: &EtcdCluster, report: &MigrationReport, args: &ClientArgs) -> 
             "etcd is frozen at revision {revision}.\n{AFTER_FREEZE_MESSAGE} To abort, run `{}`.",
             args.advice("migrate thaw")
         ),
-        (false, Some(_)) => format!("{AFTER_CHECK_MESSAGE}\nThen run `{}`.", args.advice("migrate freeze")),
+        (false, Some(_)) => {
+            format!("{AFTER_CHECK_MESSAGE}\nThen run `{}`.", args.advice("migrate freeze"))
+        }
         (false, None) => "etcd is not frozen.".to_owned(),
     });
     Ok(())

@@ -1,27 +1,36 @@
-//! Queues the source's changes that `mokv mirror` has not yet written to the target, and merges them into transactions. Does no I/O.
+//! Queues the source's changes that `mokv mirror` has not yet written to the target, and merges
+//! them into transactions. Does no I/O.
 //!
-//! A transaction covers whole consecutive revisions, and has only the last change of each key. So the target only ever shows states that the source has had. The exception is a revision that does not fit into one transaction, which is split. A transaction can have hundreds of keys, because its compares are chained in inner transactions (`bulk/txn_limits.rs`).
+//! A transaction covers whole consecutive revisions, and has only the last change of each key. So
+//! the target only ever shows states that the source has had. The exception is a revision that does
+//! not fit into one transaction, which is split. A transaction can have hundreds of keys, because
+//! its compares are chained in inner transactions (`bulk/txn_limits.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::ledger::MirroredChange;
-use crate::cli::bulk::txn_limits::MAX_CHAINED_KEYS;
 use crate::cli::bulk::request_window::BatchedWrite;
+use crate::cli::bulk::txn_limits::MAX_CHAINED_KEYS;
 
-/// The maximum size of a transaction with several keys. It stays below the 1.5 MiB that a server accepts by default.
+/// The maximum size of a transaction with several keys. It stays below the 1.5 MiB that a server
+/// accepts by default.
 const MAX_TXN_BYTES: usize = 1 << 20;
-/// The estimated bytes that a change takes in a request or in memory, in addition to its key and its value.
+/// The estimated bytes that a change takes in a request or in memory, in addition to its key and
+/// its value.
 const OVERHEAD_BYTES: usize = 96;
-/// When the backlog reaches this size, the mirror stops reading from the source. Later changes wait in the source's history.
+/// When the backlog reaches this size, the mirror stops reading from the source. Later changes wait
+/// in the source's history.
 const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
 /// The changes that were read from the source and not yet written to the target, in revision order.
 pub(super) struct MirrorBacklog {
     queue: VecDeque<QueuedChange>,
     bytes: usize,
-    /// The maximum number of changes in a transaction. It shrinks if the target has lower limits than the defaults.
+    /// The maximum number of changes in a transaction. It shrinks if the target has lower limits
+    /// than the defaults.
     max_keys: usize,
-    /// The last revision that the target rejected as too large even on its own. Only this revision is split to obey `max_keys`; any other is first tried whole.
+    /// The last revision that the target rejected as too large even on its own. Only this revision
+    /// is split to obey `max_keys`; any other is first tried whole.
     oversized_revision: u64,
 }
 
@@ -31,13 +40,16 @@ struct QueuedChange {
     arrived_ms: u64,
 }
 
-/// Estimates the size of a change in a request. The key counts twice, because it is in both the compare and the write.
+/// Estimates the size of a change in a request. The key counts twice, because it is in both the
+/// compare and the write.
 fn estimated_bytes(change: &MirroredChange) -> usize {
     change.bytes() + change.key.len() + OVERHEAD_BYTES
 }
 
 /// Returns the last change of each key.
-fn last_change_per_key(changes: impl Iterator<Item = MirroredChange>) -> impl Iterator<Item = MirroredChange> {
+fn last_change_per_key(
+    changes: impl Iterator<Item = MirroredChange>,
+) -> impl Iterator<Item = MirroredChange> {
     let mut last = BTreeMap::new();
     last.extend(changes.map(|change| (change.key.clone(), change)));
     last.into_values()
@@ -45,13 +57,20 @@ fn last_change_per_key(changes: impl Iterator<Item = MirroredChange>) -> impl It
 
 impl MirrorBacklog {
     pub(super) fn new() -> MirrorBacklog {
-        MirrorBacklog { queue: VecDeque::new(), bytes: 0, max_keys: MAX_CHAINED_KEYS, oversized_revision: 0 }
+        MirrorBacklog {
+            queue: VecDeque::new(),
+            bytes: 0,
+            max_keys: MAX_CHAINED_KEYS,
+            oversized_revision: 0,
+        }
     }
 
-    /// Appends `changes`, which are pairs of a revision and a change. They must consist of whole revisions.
+    /// Appends `changes`, which are pairs of a revision and a change. They must consist of whole
+    /// revisions.
     pub(super) fn push(&mut self, changes: &[(u64, MirroredChange)], now_ms: u64) {
         for events in changes.chunk_by(|a, b| a.0 == b.0) {
-            // A revision can put a key and then delete it. Merge first, so that the put never becomes visible even if the revision is split later.
+            // A revision can put a key and then delete it. Merge first, so that the put never
+            // becomes visible even if the revision is split later.
             for change in last_change_per_key(events.iter().map(|(_, change)| change.clone())) {
                 self.bytes += estimated_bytes(&change);
                 self.queue.push_back(QueuedChange {
@@ -67,36 +86,53 @@ impl MirrorBacklog {
         self.bytes >= MAX_BACKLOG_BYTES
     }
 
-    /// Returns the changes for the next transaction, and the number of queued changes that they cover. Removes nothing; call [`MirrorBacklog::pop`] once the transaction has succeeded.
+    /// Returns the changes for the next transaction, and the number of queued changes that they
+    /// cover. Removes nothing; call [`MirrorBacklog::pop`] once the transaction has succeeded.
     pub(super) fn next_txn(&self) -> Option<(Vec<MirroredChange>, usize)> {
         let first = self.queue.front()?;
 
         // The first revision may exceed `max_keys`, unless the target has already rejected it.
-        let stays_whole =
-            |queued: &&QueuedChange| queued.revision == first.revision && queued.revision != self.oversized_revision;
-        let first_revision_count = self.queue.iter().take(MAX_CHAINED_KEYS).take_while(stays_whole).count();
+        let stays_whole = |queued: &&QueuedChange| {
+            queued.revision == first.revision && queued.revision != self.oversized_revision
+        };
+        let first_revision_count =
+            self.queue.iter().take(MAX_CHAINED_KEYS).take_while(stays_whole).count();
 
         // Count the changes that fit. The first one always does, however large it is.
         let mut bytes = estimated_bytes(&first.change);
-        let following = self.queue.iter().take(self.max_keys.max(first_revision_count)).skip(1).take_while(|queued| {
-            bytes += estimated_bytes(&queued.change);
-            bytes <= MAX_TXN_BYTES
-        });
+        let following =
+            self.queue.iter().take(self.max_keys.max(first_revision_count)).skip(1).take_while(
+                |queued| {
+                    bytes += estimated_bytes(&queued.change);
+                    bytes <= MAX_TXN_BYTES
+                },
+            );
         let fitting_count = 1 + following.count();
 
-        // If the limit falls inside a revision, stop before that revision. Split it only if it is the first.
+        // If the limit falls inside a revision, stop before that revision. Split it only if it is
+        // the first.
         let cut_revision = self.queue.get(fitting_count).map(|queued| queued.revision);
-        let whole_count = self.queue.range(..fitting_count).filter(|queued| Some(queued.revision) != cut_revision).count();
+        let whole_count = self
+            .queue
+            .range(..fitting_count)
+            .filter(|queued| Some(queued.revision) != cut_revision)
+            .count();
         let count = if whole_count > 0 { whole_count } else { fitting_count };
-        Some((last_change_per_key(self.queue.range(..count).map(|queued| queued.change.clone())).collect(), count))
+        Some((
+            last_change_per_key(self.queue.range(..count).map(|queued| queued.change.clone()))
+                .collect(),
+            count,
+        ))
     }
 
     /// Removes the first `count` changes, after their transaction has succeeded.
     pub(super) fn pop(&mut self, count: usize) {
-        self.bytes -= self.queue.drain(..count).map(|queued| estimated_bytes(&queued.change)).sum::<usize>();
+        self.bytes -=
+            self.queue.drain(..count).map(|queued| estimated_bytes(&queued.change)).sum::<usize>();
     }
 
-    /// Halves the transaction size after the target rejected the first `count` changes as too large. If they all belong to one revision, allows that revision to be split.
+    /// Halves the transaction size after the target rejected the first `count` changes as too
+    /// large. If they all belong to one revision, allows that revision to be split.
     pub(super) fn shrink(&mut self, count: usize) {
         self.max_keys = (count / 2).max(1);
         if self.queue[count - 1].revision == self.queue[0].revision {
@@ -114,7 +150,8 @@ impl MirrorBacklog {
 mod tests {
     use super::*;
 
-    /// Returns the transactions for revisions such as `a=1 b=`, where no value is a delete. The target has refused the first.
+    /// Returns the transactions for revisions such as `a=1 b=`, where no value is a delete. The
+    /// target has refused the first.
     fn transactions(revisions: &[&str], max_keys: usize) -> Vec<String> {
         let mut backlog = MirrorBacklog { max_keys, oversized_revision: 1, ..MirrorBacklog::new() };
         for (revision, events) in (1..).zip(revisions) {
@@ -128,7 +165,8 @@ mod tests {
 
         let mut found = Vec::new();
         while let Some((changes, count)) = backlog.next_txn() {
-            let text = |it: MirroredChange| [it.key, "=".into(), it.value.unwrap_or_default()].concat();
+            let text =
+                |it: MirroredChange| [it.key, "=".into(), it.value.unwrap_or_default()].concat();
             found.push(
                 String::from_utf8(Vec::from_iter(changes.into_iter().map(text)).join(&b' '))
                     .unwrap(),

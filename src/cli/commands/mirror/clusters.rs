@@ -1,4 +1,5 @@
-//! Implements the calls of `mokv mirror` against real source and target clusters, and rewrites the key prefix between them.
+//! Implements the calls of `mokv mirror` against real source and target clusters, and rewrites the
+//! key prefix between them.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +12,19 @@ use mokv_client::{
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use super::environment::{
+    MirrorEnvironment, MirrorError, MirrorStream, SourceListing, SourceUpdate,
+};
 use super::ledger::MirroredChange;
-use super::environment::{MirrorError, MirrorStream, SourceListing, MirrorEnvironment, SourceUpdate};
 use crate::cli::exit::{failed, note, warning};
 
-/// If a watch delivers no event for this long, its progress revision is passed on as an empty update.
+/// If a watch delivers no event for this long, its progress revision is passed on as an empty
+/// update.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// When the mirror lists the source again, at least one in this many of the copied keys must still exist, rounded down. Otherwise the mirror fails instead of deleting them. An etcd that has lost its data keeps its cluster id, and once it has passed and compacted the mirror's revision, the missing keys are the only sign of the loss.
+/// When the mirror lists the source again, at least one in this many of the copied keys must still
+/// exist, rounded down. Otherwise the mirror fails instead of deleting them. An etcd that has lost
+/// its data keeps its cluster id, and once it has passed and compacted the mirror's revision, the
+/// missing keys are the only sign of the loss.
 const MIN_KEPT_DIVISOR: usize = 16;
 
 pub(super) struct MirrorClusterPair {
@@ -30,7 +37,8 @@ pub(super) struct MirrorClusterPair {
 pub(super) struct MirrorCluster {
     pub(super) client: Client,
     pub(super) prefix: Bytes,
-    /// The cluster id at the start of the mirror. A different id later means that the cluster was replaced.
+    /// The cluster id at the start of the mirror. A different id later means that the cluster was
+    /// replaced.
     pub(super) id: u64,
 }
 
@@ -54,7 +62,10 @@ impl PrefixRewrite {
             let revision = event.revision();
             let is_delete = event.is_delete();
             let put = self.to_put(event.kv.unwrap_or_default());
-            (revision, if is_delete { MirroredChange { value: None, lease: 0, ..put } } else { put })
+            (
+                revision,
+                if is_delete { MirroredChange { value: None, lease: 0, ..put } } else { put },
+            )
         };
         SourceUpdate { changes: events.into_iter().map(change).collect(), revision }
     }
@@ -65,7 +76,9 @@ impl MirrorCluster {
         Keys::prefix(&self.prefix)
     }
 
-    /// Counts a single key at `revision`, or at the latest revision if that is 0. This is the cheapest read that a user with access to only the prefix may make, and its response has the cluster's id and revision.
+    /// Counts a single key at `revision`, or at the latest revision if that is 0. This is the
+    /// cheapest read that a user with access to only the prefix may make, and its response has the
+    /// cluster's id and revision.
     pub(super) async fn probe(&self, revision: u64) -> Result<RangeResponse, Error> {
         let first = RangeRequest::new(self.keys()).key;
         self.client.range(RangeRequest::new(first).at_revision(revision).count_only()).await
@@ -77,14 +90,20 @@ impl MirrorCluster {
         })
     }
 
-    /// Returns whether `error`, from a read at `revision`, means that the cluster no longer has that revision: it was compacted, or the cluster was rolled back to before it.
+    /// Returns whether `error`, from a read at `revision`, means that the cluster no longer has
+    /// that revision: it was compacted, or the cluster was rolled back to before it.
     async fn has_lost_revision(&self, revision: u64, error: &Error) -> bool {
         let is_ahead = async || self.probe(0).await.is_ok_and(|now| now.revision() < revision);
         error.is_compacted() || matches!(error, Error::Invalid { .. }) && is_ahead().await
     }
 
-    /// Streams the keys below the prefix at `revision`, or at the latest revision if that is 0. A background task reads the next page while the caller processes the current one.
-    fn pages(&self, revision: u64, wrap_error: fn(Error) -> MirrorError) -> MirrorStream<Vec<KeyValue>> {
+    /// Streams the keys below the prefix at `revision`, or at the latest revision if that is 0. A
+    /// background task reads the next page while the caller processes the current one.
+    fn pages(
+        &self,
+        revision: u64,
+        wrap_error: fn(Error) -> MirrorError,
+    ) -> MirrorStream<Vec<KeyValue>> {
         let cluster = self.clone();
         let (sender, mut receiver) = mpsc::channel(1);
         let mut pages = self.client.pages(RangeRequest::new(self.keys()).at_revision(revision));
@@ -106,7 +125,8 @@ impl MirrorCluster {
 }
 
 impl MirrorClusterPair {
-    /// Returns the source's latest revision. Fails if the id of either cluster has changed since the start.
+    /// Returns the source's latest revision. Fails if the id of either cluster has changed since
+    /// the start.
     pub(super) async fn probe(&self) -> Result<u64, MirrorError> {
         let (source, target) = tokio::join!(self.source.probe(0), self.target.probe(0));
         let source = source.map_err(MirrorError::Source)?;
@@ -123,15 +143,24 @@ impl MirrorClusterPair {
         WatchCreateRequest::new(self.source.keys()).start_revision(revision + 1)
     }
 
-    /// Converts the result of a read of the source at `revision`. If the source no longer has that revision, the error is [`MirrorError::NeedsRelist`].
-    async fn map_source_read<T>(&self, revision: u64, read: Result<T, Error>) -> Result<T, MirrorError> {
+    /// Converts the result of a read of the source at `revision`. If the source no longer has that
+    /// revision, the error is [`MirrorError::NeedsRelist`].
+    async fn map_source_read<T>(
+        &self,
+        revision: u64,
+        read: Result<T, Error>,
+    ) -> Result<T, MirrorError> {
         match read {
-            Err(error) if self.source.has_lost_revision(revision, &error).await => Err(MirrorError::NeedsRelist),
+            Err(error) if self.source.has_lost_revision(revision, &error).await => {
+                Err(MirrorError::NeedsRelist)
+            }
             read => read.map_err(MirrorError::Source),
         }
     }
 
-    /// Fails if the source no longer has `revision`. Call it after starting a watch: a watch that starts exactly at the compacted revision succeeds, but silently misses the deletes of that revision.
+    /// Fails if the source no longer has `revision`. Call it after starting a watch: a watch that
+    /// starts exactly at the compacted revision succeeds, but silently misses the deletes of that
+    /// revision.
     async fn check_source_has(&self, revision: u64) -> Result<(), MirrorError> {
         self.map_source_read(revision, self.source.probe(revision).await).await.map(drop)
     }
@@ -140,14 +169,20 @@ impl MirrorClusterPair {
 impl From<WatchError> for MirrorError {
     fn from(error: WatchError) -> MirrorError {
         match error {
-            WatchError::Interrupted(error) | WatchError::Refused(error) => MirrorError::Source(error),
+            WatchError::Interrupted(error) | WatchError::Refused(error) => {
+                MirrorError::Source(error)
+            }
             _ => MirrorError::NeedsRelist,
         }
     }
 }
 
 impl MirrorEnvironment for MirrorClusterPair {
-    async fn list_source(&self, revision: u64, copied_keys: Vec<Bytes>) -> Result<SourceListing, MirrorError> {
+    async fn list_source(
+        &self,
+        revision: u64,
+        copied_keys: Vec<Bytes>,
+    ) -> Result<SourceListing, MirrorError> {
         self.probe().await?;
         let MirrorCluster { client, prefix, .. } = &self.source;
         let (revision, key_count) = if copied_keys.is_empty() {
@@ -155,11 +190,17 @@ impl MirrorEnvironment for MirrorClusterPair {
             let counted = client.range(count).await.map_err(MirrorError::Source)?;
             (counted.revision(), counted.count.cast_unsigned())
         } else {
-            // Check that the source has not lost its data, by looking for the keys that were already copied. Include keys with a lease: a service registry has no others, and its subscribers depend on them.
+            // Check that the source has not lost its data, by looking for the keys that were
+            // already copied. Include keys with a lease: a service registry has no others, and its
+            // subscribers depend on them.
             let to_source = PrefixRewrite(self.target.prefix.clone(), prefix.clone());
-            let copied_keys = Vec::from_iter(copied_keys.into_iter().map(|key| to_source.rewrite_key(key)));
-            let listed =
-                client.mirror(self.source.keys()).after(revision, copied_keys.clone()).list_keys().await;
+            let copied_keys =
+                Vec::from_iter(copied_keys.into_iter().map(|key| to_source.rewrite_key(key)));
+            let listed = client
+                .mirror(self.source.keys())
+                .after(revision, copied_keys.clone())
+                .list_keys()
+                .await;
             let (revision, keys) = self.map_source_read(revision, listed).await?;
 
             let is_kept = |key: &&Bytes| keys.binary_search_by(|pair| pair.key.cmp(key)).is_ok();
@@ -177,8 +218,9 @@ impl MirrorEnvironment for MirrorClusterPair {
 
         let prefix_rewrite = self.prefix_rewrite();
         let pages = self.source.pages(revision, MirrorError::Source);
-        let pages =
-            pages.map(move |page| Ok(page?.into_iter().map(|pair| prefix_rewrite.to_put(pair)).collect()));
+        let pages = pages.map(move |page| {
+            Ok(page?.into_iter().map(|pair| prefix_rewrite.to_put(pair)).collect())
+        });
         Ok(SourceListing { revision, key_count, pages: pages.boxed_local() })
     }
 
@@ -214,18 +256,23 @@ impl MirrorEnvironment for MirrorClusterPair {
         let watch = watch.map_err(MirrorError::Source)?;
         self.check_source_has(revision).await?;
 
-        let updates = stream::unfold((watch, self.prefix_rewrite()), async |(mut watch, prefix_rewrite)| {
-            let update = loop {
-                match (timeout(PROGRESS_INTERVAL, watch.next()).await, watch.progress()) {
-                    (Ok(events), _) => {
-                        break events.map(|batch| prefix_rewrite.to_update(batch)).map_err(MirrorError::from);
+        let updates =
+            stream::unfold((watch, self.prefix_rewrite()), async |(mut watch, prefix_rewrite)| {
+                let update = loop {
+                    match (timeout(PROGRESS_INTERVAL, watch.next()).await, watch.progress()) {
+                        (Ok(events), _) => {
+                            break events
+                                .map(|batch| prefix_rewrite.to_update(batch))
+                                .map_err(MirrorError::from);
+                        }
+                        (Err(_), Some(revision)) => {
+                            break Ok(SourceUpdate { changes: Vec::new(), revision });
+                        }
+                        (Err(_), None) => {}
                     }
-                    (Err(_), Some(revision)) => break Ok(SourceUpdate { changes: Vec::new(), revision }),
-                    (Err(_), None) => {}
-                }
-            };
-            Some((update, (watch, prefix_rewrite)))
-        });
+                };
+                Some((update, (watch, prefix_rewrite)))
+            });
         Ok(updates.boxed_local())
     }
 
@@ -252,7 +299,9 @@ impl MirrorEnvironment for MirrorClusterPair {
     async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, MirrorError> {
         let grant = async || self.target.client.grant_with_id(id, ttl).await.map(|lease| lease.ttl);
         match grant().await {
-            // The grant is invalid if the lease already exists, so renew it instead. If the renewal finds no lease, it has just expired or the request is really invalid; a second grant settles which.
+            // The grant is invalid if the lease already exists, so renew it instead. If the renewal
+            // finds no lease, it has just expired or the request is really invalid; a second grant
+            // settles which.
             Err(Error::Invalid { .. }) => match self.renew(id).await? {
                 Some(ttl) => Ok(ttl),
                 None => grant().await.map_err(MirrorError::Target),

@@ -1,4 +1,6 @@
-//! Defines the interface through which `mokv mirror` reaches its two clusters, the clock and the operator, and the errors of those calls. `clusters` implements it over the network, and the tests implement it with a model.
+//! Defines the interface through which `mokv mirror` reaches its two clusters, the clock and the
+//! operator, and the errors of those calls. `clusters` implements it over the network, and the
+//! tests implement it with a model.
 
 use std::time::Duration;
 
@@ -10,7 +12,8 @@ use mokv_client::{Error, KeyValue, RangeRequest, TxnRequest};
 use super::ledger::MirroredChange;
 use crate::cli::exit::{CliError, CliExitCode, failed};
 
-/// A stream of the pages of a listing, or of the updates of a watch. After it yields an outage error, it can be polled again to continue.
+/// A stream of the pages of a listing, or of the updates of a watch. After it yields an outage
+/// error, it can be polled again to continue.
 pub(super) type MirrorStream<T> = LocalBoxStream<'static, Result<T, MirrorError>>;
 
 /// The keys of the source at one revision.
@@ -31,24 +34,34 @@ pub(super) struct SourceUpdate {
 /// The reason why a step of the mirror failed.
 #[derive(Debug)]
 pub(super) enum MirrorError {
-    /// The mirror must list the source again: the revision that it was reading was compacted or rolled back, or keys have expired in the target.
+    /// The mirror must list the source again: the revision that it was reading was compacted or
+    /// rolled back, or keys have expired in the target.
     NeedsRelist,
-    /// The source's history cannot be read. An old etcd reports where a history ends only to a user who may read all keys.
+    /// The source's history cannot be read. An old etcd reports where a history ends only to a user
+    /// who may read all keys.
     NoHistory,
     Source(Error),
     Target(Error),
     Other(CliError),
 }
 
-/// All I/O of the mirror: the source, the target, the clock and messages to the operator. Keys that are read from the source are already rewritten to the target's prefix.
+/// All I/O of the mirror: the source, the target, the clock and messages to the operator. Keys that
+/// are read from the source are already rewritten to the target's prefix.
 pub(super) trait MirrorEnvironment {
-    /// Lists the current keys of the source. `copied_keys` are the keys that the mirror has copied as of `revision`; the call fails if the source was rolled back and has lost them.
-    async fn list_source(&self, revision: u64, copied_keys: Vec<Bytes>) -> Result<SourceListing, MirrorError>;
-    /// Returns the source's changes after `revision`. The stream ends at the source's current revision.
+    /// Lists the current keys of the source. `copied_keys` are the keys that the mirror has copied
+    /// as of `revision`; the call fails if the source was rolled back and has lost them.
+    async fn list_source(
+        &self,
+        revision: u64,
+        copied_keys: Vec<Bytes>,
+    ) -> Result<SourceListing, MirrorError>;
+    /// Returns the source's changes after `revision`. The stream ends at the source's current
+    /// revision.
     async fn history(&self, revision: u64) -> Result<MirrorStream<SourceUpdate>, MirrorError>;
     /// Returns the source's changes after `revision`, as an endless stream.
     async fn watch(&self, revision: u64) -> Result<MirrorStream<SourceUpdate>, MirrorError>;
-    /// Returns the time to live with which the source granted the lease, or `None` if the lease has ended there.
+    /// Returns the time to live with which the source granted the lease, or `None` if the lease has
+    /// ended there.
     async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, MirrorError>;
 
     fn list_target(&self) -> MirrorStream<Vec<KeyValue>>;
@@ -77,9 +90,12 @@ impl MirrorError {
 impl From<MirrorError> for CliError {
     fn from(failure: MirrorError) -> CliError {
         match failure {
-            MirrorError::NeedsRelist | MirrorError::NoHistory => failed!("the history of the source cannot be read"),
+            MirrorError::NeedsRelist | MirrorError::NoHistory => {
+                failed!("the history of the source cannot be read")
+            }
             MirrorError::Source(error) => {
-                // Replace the usual advice, which would name the flags for the target instead of the `--from` flags.
+                // Replace the usual advice, which would name the flags for the target instead of
+                // the `--from` flags.
                 let exit = CliExitCode::from(&error);
                 let advice = match exit {
                     CliExitCode::Unauthenticated => "; give a valid --from-user and its password",

@@ -1,4 +1,5 @@
-//! Drives `mokv mirror` through its stages: it lists the source, catches up with its history, and then watches it.
+//! Drives `mokv mirror` through its stages: it lists the source, catches up with its history, and
+//! then watches it.
 //!
 //! ```text
 //!   initial scan ──> list ──> catch up ──> watch ── a signal ──> catch up ──> exit
@@ -7,7 +8,10 @@
 //!                       the source has compacted its changes, or a lease has expired in the target
 //! ```
 //!
-//! The list stage writes only the keys that differ from the ledger, the mirror's record of what it has written, and sends many batches concurrently. It makes its deletes last, so that a service which has registered under a new key is never missing from the target. The other stages have one transaction in flight at a time.
+//! The list stage writes only the keys that differ from the ledger, the mirror's record of what it
+//! has written, and sends many batches concurrently. It makes its deletes last, so that a service
+//! which has registered under a new key is never missing from the target. The other stages have one
+//! transaction in flight at a time.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -17,16 +21,20 @@ use futures_util::{StreamExt, stream};
 use mokv_client::Options;
 
 use super::backlog::MirrorBacklog;
+use super::environment::{
+    MirrorEnvironment, MirrorError, MirrorStream, SourceListing, SourceUpdate,
+};
 use super::ledger::MirroredChange;
-use super::environment::{MirrorError, MirrorStream, SourceListing, MirrorEnvironment, SourceUpdate};
 use super::writer::TargetWriter;
 use crate::cli::bulk::request_window::{BatchError, batches, write_all, write_batches};
 
 /// The mirror counts as caught up once a round of catching up takes at most this long.
 const CAUGHT_UP_MS: u64 = 1_000;
-/// How often the mirror checks whether it must leave a watch, because it is stopping or leases have expired.
+/// How often the mirror checks whether it must leave a watch, because it is stopping or leases have
+/// expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The delay before the source is listed again. It prevents a busy loop if the source compacts its history immediately.
+/// The delay before the source is listed again. It prevents a busy loop if the source compacts its
+/// history immediately.
 const RELIST_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +49,8 @@ pub(super) struct MirrorFollower<'a, S> {
     pub(super) writer: TargetWriter<'a, S>,
     pub(super) backlog: RefCell<MirrorBacklog>,
     pub(super) stage: Cell<MirrorStage>,
-    /// All changes of the source up to this revision have been written, or are queued in the backlog.
+    /// All changes of the source up to this revision have been written, or are queued in the
+    /// backlog.
     pub(super) revision: Cell<u64>,
 }
 
@@ -55,7 +64,8 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         }
     }
 
-    /// Copies the keys and follows their changes, while renewing their leases. Returns successfully once the mirror was asked to stop, and has written all changes from before that.
+    /// Copies the keys and follows their changes, while renewing their leases. Returns successfully
+    /// once the mirror was asked to stop, and has written all changes from before that.
     pub(super) async fn run(&self) -> Result<(), MirrorError> {
         let follow = async {
             loop {
@@ -79,7 +89,8 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         }
     }
 
-    /// Runs the stages once. Returns [`MirrorError::NeedsRelist`] if the caller must start again with a new listing.
+    /// Runs the stages once. Returns [`MirrorError::NeedsRelist`] if the caller must start again
+    /// with a new listing.
     async fn copy_and_follow(&self) -> Result<(), MirrorError> {
         let TargetWriter { env, ledger, is_stopping, .. } = &self.writer;
         self.copy_listing().await?;
@@ -99,7 +110,8 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
 
         if is_stopping.get() {
             self.catch_up().await?;
-            // Renew all leases one last time. That detects any lease that has expired unnoticed, and leaves the others with their full time to live.
+            // Renew all leases one last time. That detects any lease that has expired unnoticed,
+            // and leaves the others with their full time to live.
             let leases = Vec::from_iter(ledger.borrow().leases.due(u64::MAX));
             self.writer.renew(leases).await?;
             if !ledger.borrow().has_expired_keys() {
@@ -114,11 +126,13 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         let TargetWriter { env, ledger, .. } = &self.writer;
         let copied_keys = || ledger.borrow().copied_keys();
         let start_listing = async || env.list_source(self.revision.get(), copied_keys()).await;
-        let SourceListing { revision, key_count, pages } = self.writer.with_retries(start_listing).await?;
+        let SourceListing { revision, key_count, pages } =
+            self.writer.with_retries(start_listing).await?;
         self.revision.set(revision);
         ledger.borrow_mut().begin_listing();
 
-        // Write the keys that differ. An error of the source ends the stream of pages, and is returned once the batches in flight have completed.
+        // Write the keys that differ. An error of the source ends the stream of pages, and is
+        // returned once the batches in flight have completed.
         let failure = Cell::new(None);
         let mut listed_count = 0;
         self.stage.set(MirrorStage::Listing { listed_count, key_count });
@@ -145,13 +159,16 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
 
         // The listing is complete, so any key that it lacked was deleted in the source.
         let deleted_keys = ledger.borrow().unlisted_keys();
-        let deletes = deleted_keys.into_iter().map(|key| MirroredChange { key, value: None, lease: 0 });
+        let deletes =
+            deleted_keys.into_iter().map(|key| MirroredChange { key, value: None, lease: 0 });
         write_all(deletes, timeout, async |batch| self.writer.write(batch).await)
             .await
             .map_err(MirrorError::Other)
     }
 
-    /// Writes all changes up to the source's current revision. Returns true if the mirror can now switch to a watch: the round was quick, or the source's history is not available and the keys were listed instead.
+    /// Writes all changes up to the source's current revision. Returns true if the mirror can now
+    /// switch to a watch: the round was quick, or the source's history is not available and the
+    /// keys were listed instead.
     async fn catch_up(&self) -> Result<bool, MirrorError> {
         let env = self.writer.env;
         let began_ms = self.writer.env.now_ms();
@@ -163,7 +180,9 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         Ok(env.now_ms() - began_ms <= CAUGHT_UP_MS)
     }
 
-    /// Writes the updates of `feed` until the feed ends or `should_stop` returns true. Keeps reading while a transaction is in flight. Even if the feed fails, the backlog is written completely before the error is returned.
+    /// Writes the updates of `feed` until the feed ends or `should_stop` returns true. Keeps
+    /// reading while a transaction is in flight. Even if the feed fails, the backlog is written
+    /// completely before the error is returned.
     async fn follow(
         &self,
         mut feed: MirrorStream<SourceUpdate>,
@@ -193,7 +212,9 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
             };
             match written {
                 Ok(()) => self.backlog.borrow_mut().pop(count),
-                Err(BatchError::TooLarge(_)) if count > 1 => self.backlog.borrow_mut().shrink(count),
+                Err(BatchError::TooLarge(_)) if count > 1 => {
+                    self.backlog.borrow_mut().shrink(count)
+                }
                 Err(BatchError::TooLarge(error) | BatchError::Other(error)) => {
                     return Err(MirrorError::Other(error));
                 }
@@ -201,7 +222,9 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         }
     }
 
-    /// Adds the next update of `feed` to the backlog, and returns `None`. If the feed has ended or failed, or `should_stop` returns true, returns the final result instead. Cancelling the call loses no update.
+    /// Adds the next update of `feed` to the backlog, and returns `None`. If the feed has ended or
+    /// failed, or `should_stop` returns true, returns the final result instead. Cancelling the call
+    /// loses no update.
     async fn receive(
         &self,
         feed: &mut MirrorStream<SourceUpdate>,
@@ -219,7 +242,9 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
             next = self.writer.with_retries(async || feed.next().await.transpose()) => next,
         };
 
-        let Ok(Some(SourceUpdate { changes, revision })) = next else { return Some(next.map(drop)) };
+        let Ok(Some(SourceUpdate { changes, revision })) = next else {
+            return Some(next.map(drop));
+        };
         self.backlog.borrow_mut().push(&changes, env.now_ms());
         self.revision.set(revision);
         None

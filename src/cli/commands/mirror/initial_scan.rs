@@ -1,12 +1,16 @@
-//! Compares the keys that the target already has with the source, before `mokv mirror` makes its first write.
+//! Compares the keys that the target already has with the source, before `mokv mirror` makes its
+//! first write.
 //!
-//! The mirror keeps no state on disk. After a restart, it therefore cannot distinguish its own outdated copies from the writes of a program that has already moved to the target. It adopts the keys that equal the source as its own, and requires the operator to decide about extra and differing keys.
+//! The mirror keeps no state on disk. After a restart, it therefore cannot distinguish its own
+//! outdated copies from the writes of a program that has already moved to the target. It adopts the
+//! keys that equal the source as its own, and requires the operator to decide about extra and
+//! differing keys.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 
-use super::ledger::{TargetVersion, MirrorLedger};
-use super::environment::{MirrorError, SourceListing, MirrorEnvironment};
+use super::environment::{MirrorEnvironment, MirrorError, SourceListing};
+use super::ledger::{MirrorLedger, TargetVersion};
 use super::writer::TargetWriter;
 use crate::cli::exit::{failed, note};
 use crate::cli::quoting::quote;
@@ -48,9 +52,11 @@ struct TargetScanResult {
     revision: u64,
 }
 
-/// Fills the ledger with the keys that the target already has. Fails if there are extra or differing keys, and the operator has not said what to do with them.
+/// Fills the ledger with the keys that the target already has. Fails if there are extra or
+/// differing keys, and the operator has not said what to do with them.
 ///
-/// Returns the revision of the source with which the target was compared, or 0 if the target is empty.
+/// Returns the revision of the source with which the target was compared, or 0 if the target is
+/// empty.
 pub(super) async fn scan_target(
     writer: &TargetWriter<'_, impl MirrorEnvironment>,
     choices: ExistingKeyArgs,
@@ -96,7 +102,10 @@ pub(super) async fn scan_target(
 }
 
 /// Adopts all keys of the target into the ledger, and compares them with a listing of the source.
-async fn compare(writer: &TargetWriter<'_, impl MirrorEnvironment>, choices: ExistingKeyArgs) -> Result<TargetScanResult, MirrorError> {
+async fn compare(
+    writer: &TargetWriter<'_, impl MirrorEnvironment>,
+    choices: ExistingKeyArgs,
+) -> Result<TargetScanResult, MirrorError> {
     let TargetWriter { env, ledger, .. } = writer;
     let mut findings = TargetScanResult::default();
 

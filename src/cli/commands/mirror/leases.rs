@@ -1,6 +1,11 @@
-//! Schedules the renewals of the leases that `mokv mirror` holds in the target for its copied keys. Does no I/O.
+//! Schedules the renewals of the leases that `mokv mirror` holds in the target for its copied keys.
+//! Does no I/O.
 //!
-//! The mirror renews a lease without checking it in the source: when the lease ends there, the source's deletes remove the keys from the target too. So the entries of a service registry survive an outage of the source, and still expire if the mirror dies. A lease that has no mirrored keys left is not revoked but left to expire, because a program that has moved to the target may be using it.
+//! The mirror renews a lease without checking it in the source: when the lease ends there, the
+//! source's deletes remove the keys from the target too. So the entries of a service registry
+//! survive an outage of the source, and still expire if the mirror dies. A lease that has no
+//! mirrored keys left is not revoked but left to expire, because a program that has moved to the
+//! target may be using it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +18,8 @@ pub(super) struct LeaseRenewalSchedule {
     by_id: BTreeMap<i64, TargetLease>,
     /// The times of the next renewals, with their leases.
     schedule: BTreeSet<(u64, i64)>,
-    /// The number of grants and renewals that have succeeded so far. It orders them relative to concurrent calls.
+    /// The number of grants and renewals that have succeeded so far. It orders them relative to
+    /// concurrent calls.
     confirmation_count: u64,
 }
 
@@ -23,11 +29,13 @@ struct TargetLease {
     key_count: usize,
     /// The time of the next renewal, or `None` while the target is not known to have the lease.
     due_ms: Option<u64>,
-    /// The value of [`LeaseRenewalSchedule::confirmation_count`] after this lease's last successful grant or renewal.
+    /// The value of [`LeaseRenewalSchedule::confirmation_count`] after this lease's last successful
+    /// grant or renewal.
     last_confirmation: u64,
 }
 
-/// Captures the time and the confirmation count at the start of a grant or a renewal, for handling its response.
+/// Captures the time and the confirmation count at the start of a grant or a renewal, for handling
+/// its response.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseCallStart {
     id: i64,
@@ -51,7 +59,8 @@ impl LeaseRenewalSchedule {
         }
     }
 
-    /// Records that the target already has this lease when the mirror starts. Its renewal is due at once, because it may be about to expire.
+    /// Records that the target already has this lease when the mirror starts. Its renewal is due at
+    /// once, because it may be about to expire.
     pub(super) fn adopt(&mut self, id: i64) {
         self.reschedule(id, Some(0));
     }
@@ -66,7 +75,8 @@ impl LeaseRenewalSchedule {
         self.schedule.range(..=(now_ms, i64::MAX)).map(|(_, id)| *id)
     }
 
-    /// Returns the token for a grant or a renewal that starts now. Pass it to [`LeaseRenewalSchedule::confirm`] or [`LeaseRenewalSchedule::mark_missing`] with the result.
+    /// Returns the token for a grant or a renewal that starts now. Pass it to
+    /// [`LeaseRenewalSchedule::confirm`] or [`LeaseRenewalSchedule::mark_missing`] with the result.
     pub(super) fn begin_call(&self, id: i64, now_ms: u64) -> LeaseCallStart {
         LeaseCallStart { id, now_ms, confirmation_count: self.confirmation_count }
     }
@@ -79,9 +89,15 @@ impl LeaseRenewalSchedule {
         self.reschedule(call.id, Some(call.now_ms + ttl.as_millis() as u64 / RENEWALS_PER_TTL));
     }
 
-    /// Records that a renewal did not find the lease, and stops renewing it. Does nothing if another call has confirmed the lease since this one started, because that call may have granted it again.
+    /// Records that a renewal did not find the lease, and stops renewing it. Does nothing if
+    /// another call has confirmed the lease since this one started, because that call may have
+    /// granted it again.
     pub(super) fn mark_missing(&mut self, call: LeaseCallStart) {
-        if self.by_id.get(&call.id).is_some_and(|lease| lease.last_confirmation <= call.confirmation_count) {
+        if self
+            .by_id
+            .get(&call.id)
+            .is_some_and(|lease| lease.last_confirmation <= call.confirmation_count)
+        {
             self.reschedule(call.id, None);
         }
     }

@@ -1,6 +1,10 @@
-//! Tracks which keys in the target `mokv mirror` has written, and so decides which keys it may write and which leases it must renew. Does no I/O.
+//! Tracks which keys in the target `mokv mirror` has written, and so decides which keys it may
+//! write and which leases it must renew. Does no I/O.
 //!
-//! The mirror overwrites and deletes only what it has written itself. The ledger stores the target's revision of each such write, and the next write of that key is guarded by a compare with that revision. If the compare fails, the mirror reads the key, and [`MirrorLedger::reconcile`] decides:
+//! The mirror overwrites and deletes only what it has written itself. The ledger stores the
+//! target's revision of each such write, and the next write of that key is guarded by a compare
+//! with that revision. If the compare fails, the mirror reads the key, and
+//! [`MirrorLedger::reconcile`] decides:
 //!
 //! | the target has | conclusion |
 //! |---|---|
@@ -12,10 +16,14 @@
 //!
 //! Two counters number events, so that an entry can be compared with them instead of being reset:
 //!
-//! - Each full listing of the source gets a number, which is stored in the entries of the keys that it contains. When the listing ends, an entry with an older number belongs to a key that the source has deleted.
-//! - Each discovery of expired leases gets a number, which is stored in the entries of their keys. A successful write clears that number only if the write was sent after the discovery.
+//! - Each full listing of the source gets a number, which is stored in the entries of the keys that
+//!   it contains. When the listing ends, an entry with an older number belongs to a key that the
+//!   source has deleted.
+//! - Each discovery of expired leases gets a number, which is stored in the entries of their keys.
+//!   A successful write clears that number only if the write was sent after the discovery.
 //!
-//! The ledger stores a hash instead of each value, so its memory depends on the number of keys and not on the size of the values.
+//! The ledger stores a hash instead of each value, so its memory depends on the number of keys and
+//! not on the size of the values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
@@ -25,7 +33,8 @@ use bytes::Bytes;
 use super::leases::LeaseRenewalSchedule;
 use crate::cli::bulk::request_window;
 
-/// A put or a delete that was read from the source. Its key is already rewritten to the target's prefix.
+/// A put or a delete that was read from the source. Its key is already rewritten to the target's
+/// prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MirroredChange {
     pub(super) key: Bytes,
@@ -42,7 +51,8 @@ pub(super) struct TargetVersion {
     pub(super) digest: ValueDigest,
 }
 
-/// The hash of a value, and its lease id. Two versions of a key with equal digests count as the same.
+/// The hash of a value, and its lease id. Two versions of a key with equal digests count as the
+/// same.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ValueDigest {
     hash: u64,
@@ -52,18 +62,23 @@ pub(super) struct ValueDigest {
 /// A change that the mirror may send to the target, with the condition that guards it.
 pub(super) struct GuardedWrite<'a> {
     pub(super) change: &'a MirroredChange,
-    /// The `mod_revision` that the key must still have in the target, or 0 if the key must not exist.
+    /// The `mod_revision` that the key must still have in the target, or 0 if the key must not
+    /// exist.
     pub(super) expected_revision: u64,
-    /// The value of [`MirrorLedger::expiry_count`] when the write was planned. An expiry with a higher number was discovered later, and may have removed the key again.
+    /// The value of [`MirrorLedger::expiry_count`] when the write was planned. An expiry with a
+    /// higher number was discovered later, and may have removed the key again.
     expiry_count_at_send: u32,
 }
 
-/// A change of the source that was not applied, because another client has changed that key in the target.
+/// A change of the source that was not applied, because another client has changed that key in the
+/// target.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum MirrorConflict {
-    /// A put was skipped, so the target differs from the source. The mirror will exit with a failure.
+    /// A put was skipped, so the target differs from the source. The mirror will exit with a
+    /// failure.
     PutSkipped(Bytes),
-    /// A delete was skipped. This is not a failure: the program that owns the key has moved to the target.
+    /// A delete was skipped. This is not a failure: the program that owns the key has moved to the
+    /// target.
     DeleteSkipped(Bytes),
 }
 
@@ -73,11 +88,15 @@ struct LedgerEntry {
     owner: KeyOwner,
     /// The digest of the source's last put of this key, whether that put was written or skipped.
     digest: ValueDigest,
-    /// The lease of a put that was sent and not yet confirmed, or 0. The put may have been applied, so this lease must be renewed too.
+    /// The lease of a put that was sent and not yet confirmed, or 0. The put may have been applied,
+    /// so this lease must be renewed too.
     in_flight_lease: i64,
-    /// The value of [`MirrorLedger::expiry_count`] when the key's lease was last found expired in the target, or 0 if it was not. If it is not 0, the key may be gone and must be written again.
+    /// The value of [`MirrorLedger::expiry_count`] when the key's lease was last found expired in
+    /// the target, or 0 if it was not. If it is not 0, the key may be gone and must be written
+    /// again.
     expiry_number: u32,
-    /// The value of [`MirrorLedger::listing_count`] when the key was last seen in the source, or 0 if it was found only in the target.
+    /// The value of [`MirrorLedger::listing_count`] when the key was last seen in the source, or 0
+    /// if it was found only in the target.
     last_listing_number: u32,
 }
 
@@ -91,7 +110,8 @@ enum KeyOwner {
     Mirror(u64),
     /// Another client wrote or deleted the key, so the mirror must not touch it.
     OtherClient {
-        /// True once a skipped put was added to the conflicts, so that the key is reported only once.
+        /// True once a skipped put was added to the conflicts, so that the key is reported only
+        /// once.
         is_conflict_reported: bool,
     },
 }
@@ -105,7 +125,8 @@ pub(super) struct MirrorLedger {
     pub(super) conflicts: Vec<MirrorConflict>,
     /// The number of entries whose key may have been removed by a lease expiry.
     expired_key_count: usize,
-    /// How many times the mirror has discovered expired leases in the target. This is also the number of the latest discovery.
+    /// How many times the mirror has discovered expired leases in the target. This is also the
+    /// number of the latest discovery.
     expiry_count: u32,
     /// How many listings of the source have begun. This is also the number of the current listing.
     listing_count: u32,
@@ -136,9 +157,11 @@ impl request_window::BatchedWrite for MirroredChange {
 }
 
 impl LedgerEntry {
-    /// Returns the leases to which the mirror's version of the key may be attached: that of its last applied put, and that of a put in flight.
+    /// Returns the leases to which the mirror's version of the key may be attached: that of its
+    /// last applied put, and that of a put in flight.
     fn leases(self) -> impl Iterator<Item = i64> {
-        let written_lease = if let KeyOwner::Mirror(_) = self.owner { self.digest.lease } else { 0 };
+        let written_lease =
+            if let KeyOwner::Mirror(_) = self.owner { self.digest.lease } else { 0 };
         [written_lease, self.in_flight_lease].into_iter().filter(|id| *id != 0)
     }
 }
@@ -146,15 +169,32 @@ impl LedgerEntry {
 impl MirrorLedger {
     /// Records a key that the target already has at the start as if the mirror had written it.
     pub(super) fn adopt(&mut self, key: &Bytes, TargetVersion { revision, digest }: TargetVersion) {
-        self.set(key, Some(LedgerEntry { owner: KeyOwner::Mirror(revision), digest, ..LedgerEntry::default() }));
+        self.set(
+            key,
+            Some(LedgerEntry {
+                owner: KeyOwner::Mirror(revision),
+                digest,
+                ..LedgerEntry::default()
+            }),
+        );
         self.leases.adopt(digest.lease);
     }
 
-    /// Records that other clients own the key of `put`, so that the mirror never overwrites it. This is used for a key that differs at the start, unless the operator chose to overwrite such keys.
+    /// Records that other clients own the key of `put`, so that the mirror never overwrites it.
+    /// This is used for a key that differs at the start, unless the operator chose to overwrite
+    /// such keys.
     pub(super) fn leave_to_other_clients(&mut self, put: &MirroredChange) {
         let owner = KeyOwner::OtherClient { is_conflict_reported: false };
         let digest = put.digest().unwrap_or_default();
-        self.set(&put.key, Some(LedgerEntry { owner, digest, last_listing_number: self.listing_count, ..LedgerEntry::default() }));
+        self.set(
+            &put.key,
+            Some(LedgerEntry {
+                owner,
+                digest,
+                last_listing_number: self.listing_count,
+                ..LedgerEntry::default()
+            }),
+        );
     }
 
     pub(super) fn remove(&mut self, key: &Bytes) {
@@ -169,40 +209,54 @@ impl MirrorLedger {
         self.entries.len()
     }
 
-    /// Returns the keys that were seen in the source. This excludes adopted keys that exist only in the target.
+    /// Returns the keys that were seen in the source. This excludes adopted keys that exist only in
+    /// the target.
     pub(super) fn copied_keys(&self) -> Vec<Bytes> {
         let copied = self.entries.iter().filter(|(_, entry)| entry.last_listing_number != 0);
         copied.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Starts a new listing of the source. Call [`MirrorLedger::mark_listed`] for each listed key, and then [`MirrorLedger::unlisted_keys`] for the keys to delete.
+    /// Starts a new listing of the source. Call [`MirrorLedger::mark_listed`] for each listed key,
+    /// and then [`MirrorLedger::unlisted_keys`] for the keys to delete.
     pub(super) fn begin_listing(&mut self) {
         self.listing_count += 1;
     }
 
-    /// Records that the current listing of the source contains `key`. Does nothing if the key has no entry yet; [`MirrorLedger::begin_write`] marks it when it creates one.
+    /// Records that the current listing of the source contains `key`. Does nothing if the key has
+    /// no entry yet; [`MirrorLedger::begin_write`] marks it when it creates one.
     pub(super) fn mark_listed(&mut self, key: &Bytes) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.last_listing_number = self.listing_count;
         }
     }
 
-    /// Returns whether a listed `put` must be written: its key is new or missing, may have expired in the target, or had another value or lease in the source's last put.
+    /// Returns whether a listed `put` must be written: its key is new or missing, may have expired
+    /// in the target, or had another value or lease in the source's last put.
     pub(super) fn needs_write(&self, put: &MirroredChange) -> bool {
         let Some(entry) = self.entries.get(&put.key) else { return true };
-        entry.owner == KeyOwner::Nobody || entry.expiry_number != 0 || Some(entry.digest) != put.digest()
+        entry.owner == KeyOwner::Nobody
+            || entry.expiry_number != 0
+            || Some(entry.digest) != put.digest()
     }
 
-    /// Returns the keys that the current listing did not contain. Once the listing is complete, these are the keys that the source does not have.
+    /// Returns the keys that the current listing did not contain. Once the listing is complete,
+    /// these are the keys that the source does not have.
     pub(super) fn unlisted_keys(&self) -> Vec<Bytes> {
-        let unlisted_keys = self.entries.iter().filter(|(_, entry)| entry.last_listing_number != self.listing_count);
+        let unlisted_keys = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.last_listing_number != self.listing_count);
         unlisted_keys.map(|(key, _)| key.clone()).collect()
     }
 
     /// Returns the guarded write for `change`, and records it as in flight.
     ///
-    /// Returns `None` if nothing must be sent: the change deletes a key that is already missing, or another client owns the key. The latter is recorded as a conflict.
-    pub(super) fn begin_write<'a>(&mut self, change: &'a MirroredChange) -> Option<GuardedWrite<'a>> {
+    /// Returns `None` if nothing must be sent: the change deletes a key that is already missing, or
+    /// another client owns the key. The latter is recorded as a conflict.
+    pub(super) fn begin_write<'a>(
+        &mut self,
+        change: &'a MirroredChange,
+    ) -> Option<GuardedWrite<'a>> {
         let key = &change.key;
         let mut entry = self.entries.get(key).copied().unwrap_or_default();
         entry.last_listing_number = self.listing_count;
@@ -235,13 +289,17 @@ impl MirrorLedger {
         Some(GuardedWrite { change, expected_revision, expiry_count_at_send: self.expiry_count })
     }
 
-    /// Records that `write` was applied in the target at `revision`. After a delete, the key's entry is removed.
+    /// Records that `write` was applied in the target at `revision`. After a delete, the key's
+    /// entry is removed.
     pub(super) fn record_applied(&mut self, write: &GuardedWrite<'_>, revision: u64) {
         let key = &write.change.key;
         let entry = write.change.digest().map(|digest| {
             let old = self.entries[key];
-            // The write has restored a key that expired before it was sent. But keep an expiry that was discovered while the write was in flight, because it may have removed the key again.
-            let expiry_number = if old.expiry_number > write.expiry_count_at_send { old.expiry_number } else { 0 };
+            // The write has restored a key that expired before it was sent. But keep an expiry that
+            // was discovered while the write was in flight, because it may have removed the key
+            // again.
+            let expiry_number =
+                if old.expiry_number > write.expiry_count_at_send { old.expiry_number } else { 0 };
             LedgerEntry {
                 owner: KeyOwner::Mirror(revision),
                 digest,
@@ -258,10 +316,16 @@ impl MirrorLedger {
         self.entries[key].leases()
     }
 
-    /// Updates the entry of a key whose compare has failed. `current` is the version that the target has now, if any.
+    /// Updates the entry of a key whose compare has failed. `current` is the version that the
+    /// target has now, if any.
     ///
-    /// Returns `None` if the target already has the result of `write`, because an earlier attempt was applied. Otherwise returns the change, which the caller must plan again.
-    pub(super) fn reconcile<'a>(&mut self, write: &GuardedWrite<'a>, current: Option<TargetVersion>) -> Option<&'a MirroredChange> {
+    /// Returns `None` if the target already has the result of `write`, because an earlier attempt
+    /// was applied. Otherwise returns the change, which the caller must plan again.
+    pub(super) fn reconcile<'a>(
+        &mut self,
+        write: &GuardedWrite<'a>,
+        current: Option<TargetVersion>,
+    ) -> Option<&'a MirroredChange> {
         if current.map(|version| version.digest) == write.change.digest() {
             self.record_applied(write, current.map_or(0, |version| version.revision));
             return None;
@@ -287,7 +351,8 @@ impl MirrorLedger {
         Some(write.change)
     }
 
-    /// Records that the leases `ids` have expired in the target, which deleted their keys. Marks the entries of those keys, so that the next listing writes them again.
+    /// Records that the leases `ids` have expired in the target, which deleted their keys. Marks
+    /// the entries of those keys, so that the next listing writes them again.
     pub(super) fn record_expired_leases(&mut self, ids: &BTreeSet<i64>) {
         if ids.is_empty() {
             return;
@@ -304,12 +369,14 @@ impl MirrorLedger {
         }
     }
 
-    /// Returns whether any key has expired in the target and must be written again. That requires a new listing of the source, because the ledger does not store values.
+    /// Returns whether any key has expired in the target and must be written again. That requires a
+    /// new listing of the source, because the ledger does not store values.
     pub(super) fn has_expired_keys(&self) -> bool {
         self.expired_key_count > 0
     }
 
-    /// Replaces the entry of `key`, or removes it if `new` is `None`. Keeps the leases' key counts and the count of expired keys consistent.
+    /// Replaces the entry of `key`, or removes it if `new` is `None`. Keeps the leases' key counts
+    /// and the count of expired keys consistent.
     fn set(&mut self, key: &Bytes, new: Option<LedgerEntry>) {
         let old = match (new, self.entries.get_mut(key)) {
             (Some(new), Some(entry)) => Some(std::mem::replace(entry, new)),

@@ -1,4 +1,5 @@
-//! Copies a prefix from another cluster, and follows its changes until the operator stops it: `mokv mirror`.
+//! Copies a prefix from another cluster, and follows its changes until the operator stops it:
+//! `mokv mirror`.
 //!
 //! ```text
 //!   source ── lists and watches ──> follower ──> backlog ──> writer ── guarded transactions ──> target
@@ -6,16 +7,20 @@
 //!                                                       ledger and leases
 //! ```
 //!
-//! `ledger` records which keys the mirror has written, `leases` schedules their renewals, and `backlog` merges changes into transactions. These three do no I/O. `initial_scan`, `follower` and `writer` call the clusters only through the trait in `environment`, so the seeded tests can run them against a model. The mirror never writes to the source, and keeps no state outside its process.
+//! `ledger` records which keys the mirror has written, `leases` schedules their renewals, and
+//! `backlog` merges changes into transactions. These three do no I/O. `initial_scan`, `follower`
+//! and `writer` call the clusters only through the trait in `environment`, so the seeded tests can
+//! run them against a model. The mirror never writes to the source, and keeps no state outside its
+//! process.
 
 mod backlog;
 mod clusters;
+mod environment;
 mod follower;
+mod initial_scan;
 mod leases;
 mod ledger;
 mod report;
-mod environment;
-mod initial_scan;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -30,10 +35,10 @@ use crate::cli::client::{ClientArgs, SourceClusterArgs};
 use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::process::signals::SignalReceiver;
 use clusters::{MirrorCluster, MirrorClusterPair};
-use follower::MirrorFollower;
-use report::MirrorReporter;
 use environment::MirrorError;
+use follower::MirrorFollower;
 use initial_scan::{ExistingKeyArgs, scan_target};
+use report::MirrorReporter;
 
 const HELP: &str = "\
 Copies the keys from etcd or mökv into the cluster of --endpoints, says when it has caught up, and follows them. \
@@ -109,8 +114,13 @@ let revision = follower.revision.get();
     })
 }
 
-/// Calls both clusters once, and records their ids. A wrong address or user thus fails the command at once. Later calls are retried during an outage, and a wrong address would look like one.
-async fn connect(args: &MirrorArgs, source: Client, target: Client) -> Result<MirrorClusterPair, CliError> {
+/// Calls both clusters once, and records their ids. A wrong address or user thus fails the command
+/// at once. Later calls are retried during an outage, and a wrong address would look like one.
+async fn connect(
+    args: &MirrorArgs,
+    source: Client,
+    target: Client,
+) -> Result<MirrorClusterPair, CliError> {
     let prefix = args.prefix.clone().unwrap_or_default();
     let target = MirrorCluster {
         id: 0,

@@ -1,4 +1,5 @@
-//! Reports the progress and the lag of `mokv mirror` on stderr, and the keys that it has skipped because other clients changed them.
+//! Reports the progress and the lag of `mokv mirror` on stderr, and the keys that it has skipped
+//! because other clients changed them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -8,9 +9,9 @@ use indicatif::ProgressBar;
 use tokio::time::sleep;
 
 use super::clusters::MirrorClusterPair;
+use super::environment::{MirrorEnvironment, MirrorError};
 use super::follower::{MirrorFollower, MirrorStage};
 use super::ledger::MirrorConflict;
-use super::environment::{MirrorError, MirrorEnvironment};
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::quoting::quote;
 
@@ -20,12 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LINE_INTERVAL_MS: u64 = 5_000;
 /// The maximum number of polled revisions that are remembered. This covers one day.
 const MAX_PROBES: usize = 2 * 24 * 3600;
-/// The maximum number of keys that are printed for each kind of conflict. Any more are only counted.
+/// The maximum number of keys that are printed for each kind of conflict. Any more are only
+/// counted.
 const MAX_REPORTED_KEYS: u64 = 100;
 
 pub(super) struct MirrorReporter<'a> {
     follower: &'a MirrorFollower<'a, MirrorClusterPair>,
-    /// The polled revisions of the source, each with the time of its poll. They show how old a change already was when it arrived, so that the lag includes that time.
+    /// The polled revisions of the source, each with the time of its poll. They show how old a
+    /// change already was when it arrived, so that the lag includes that time.
     probes: RefCell<VecDeque<(u64, u64)>>,
     is_source_unreachable: Cell<bool>,
     /// The number of keys for which a put was skipped.
@@ -35,11 +38,19 @@ pub(super) struct MirrorReporter<'a> {
 
 impl<'a> MirrorReporter<'a> {
     pub(super) fn new(follower: &'a MirrorFollower<'a, MirrorClusterPair>) -> Self {
-        let (probes, is_source_unreachable, skipped_put_count, skipped_delete_count) = Default::default();
-        MirrorReporter { follower, probes, is_source_unreachable, skipped_put_count, skipped_delete_count }
+        let (probes, is_source_unreachable, skipped_put_count, skipped_delete_count) =
+            Default::default();
+        MirrorReporter {
+            follower,
+            probes,
+            is_source_unreachable,
+            skipped_put_count,
+            skipped_delete_count,
+        }
     }
 
-    /// Keeps a status line updated on a terminal. Without a terminal, prints the status periodically if it has changed.
+    /// Keeps a status line updated on a terminal. Without a terminal, prints the status
+    /// periodically if it has changed.
     pub(super) async fn show_status(&self) -> ! {
         let line = ProgressBar::new_spinner();
         let env = self.follower.writer.env;
@@ -60,7 +71,8 @@ impl<'a> MirrorReporter<'a> {
         }
     }
 
-    /// Polls the source's revision forever. Returns an error only if one of the clusters was replaced.
+    /// Polls the source's revision forever. Returns an error only if one of the clusters was
+    /// replaced.
     pub(super) async fn poll_source(&self) -> CliError {
         let env = self.follower.writer.env;
         loop {
@@ -80,7 +92,8 @@ impl<'a> MirrorReporter<'a> {
         }
     }
 
-    /// Takes the new conflicts from the ledger, counts them, and prints the first [`MAX_REPORTED_KEYS`] of each kind.
+    /// Takes the new conflicts from the ledger, counts them, and prints the first
+    /// [`MAX_REPORTED_KEYS`] of each kind.
     pub(super) fn report_conflicts(&self) {
         let conflicts = std::mem::take(&mut self.follower.writer.ledger.borrow_mut().conflicts);
         for conflict in conflicts {
@@ -113,14 +126,23 @@ impl<'a> MirrorReporter<'a> {
     fn status_line(&self) -> String {
         let key_count = self.follower.writer.ledger.borrow().key_count();
         match self.follower.stage.get() {
-            MirrorStage::Listing { listed_count, key_count } => format!("copying: {listed_count} of {key_count} keys"),
-            _ if self.is_source_unreachable.get() => format!("{key_count} keys; the source does not answer"),
-            MirrorStage::CatchingUp => format!("catching up: {key_count} keys, lag {} ms", self.lag_ms()),
-            MirrorStage::Following => format!("following: {key_count} keys, lag {} ms", self.lag_ms()),
+            MirrorStage::Listing { listed_count, key_count } => {
+                format!("copying: {listed_count} of {key_count} keys")
+            }
+            _ if self.is_source_unreachable.get() => {
+                format!("{key_count} keys; the source does not answer")
+            }
+            MirrorStage::CatchingUp => {
+                format!("catching up: {key_count} keys, lag {} ms", self.lag_ms())
+            }
+            MirrorStage::Following => {
+                format!("following: {key_count} keys, lag {} ms", self.lag_ms())
+            }
         }
     }
 
-    /// Returns the age of the oldest change that is not yet written to the target. The age counts from its arrival, or from the first poll that saw its revision if that was earlier.
+    /// Returns the age of the oldest change that is not yet written to the target. The age counts
+    /// from its arrival, or from the first poll that saw its revision if that was earlier.
     fn lag_ms(&self) -> u64 {
         let Some((revision, arrived_ms)) = self.follower.backlog.borrow().oldest() else {
             return 0;

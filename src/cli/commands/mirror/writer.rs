@@ -1,4 +1,6 @@
-//! Writes the changes of `mokv mirror` to the target, and keeps their leases alive there. Each write is guarded by a compare from the ledger, so that it never overwrites a key that another client has changed.
+//! Writes the changes of `mokv mirror` to the target, and keeps their leases alive there. Each
+//! write is guarded by a compare from the ledger, so that it never overwrites a key that another
+//! client has changed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -8,10 +10,10 @@ use bytes::Bytes;
 use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest};
 
-use super::ledger::{MirroredChange, ValueDigest, TargetVersion, MirrorLedger, GuardedWrite};
-use super::environment::{MirrorError, MirrorEnvironment};
+use super::environment::{MirrorEnvironment, MirrorError};
+use super::ledger::{GuardedWrite, MirrorLedger, MirroredChange, TargetVersion, ValueDigest};
+use crate::cli::bulk::request_window::{BatchError, CallLimiter};
 use crate::cli::bulk::txn_limits::{chained_txn, exceeds_limits, has_chain_succeeded};
-use crate::cli::bulk::request_window::{CallLimiter, BatchError};
 use crate::cli::exit::{CliError, failed};
 use crate::cli::quoting::quote;
 
@@ -19,13 +21,16 @@ use crate::cli::quoting::quote;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two warnings about outages.
 const WARNING_INTERVAL_MS: u64 = 10_000;
-/// How often a call is still retried once the mirror is stopping. A leader election causes one failure, which should not fail the mirror.
+/// How often a call is still retried once the mirror is stopping. A leader election causes one
+/// failure, which should not fail the mirror.
 const MAX_RETRIES_WHILE_STOPPING: u32 = 2;
 /// The delay before the schedule is checked again, if no renewal was due.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
-/// The maximum number of leases that are renewed before the schedule is checked again. It bounds how long an urgent renewal waits behind others.
+/// The maximum number of leases that are renewed before the schedule is checked again. It bounds
+/// how long an urgent renewal waits behind others.
 const MAX_RENEWALS: usize = 2048;
-/// The time to live in the target for a lease that has already ended in the source. It can be short, because the deletes of its keys will arrive soon.
+/// The time to live in the target for a lease that has already ended in the source. It can be
+/// short, because the deletes of its keys will arrive soon.
 const ENDED_LEASE_TTL: Duration = Duration::from_secs(2);
 
 pub(super) struct TargetWriter<'a, S> {
@@ -34,14 +39,18 @@ pub(super) struct TargetWriter<'a, S> {
     /// True once the operator has asked the mirror to stop.
     pub(super) is_stopping: Cell<bool>,
     calls: CallLimiter,
-    /// A separate limiter for renewals, so that they do not queue behind calls that are waiting for an unavailable source.
+    /// A separate limiter for renewals, so that they do not queue behind calls that are waiting for
+    /// an unavailable source.
     renewals: CallLimiter,
     last_warning_ms: Cell<Option<u64>>,
 }
 
 impl TargetVersion {
     pub(super) fn of(pair: &KeyValue) -> TargetVersion {
-        TargetVersion { revision: pair.revision(), digest: ValueDigest::of(&pair.value, pair.lease) }
+        TargetVersion {
+            revision: pair.revision(),
+            digest: ValueDigest::of(&pair.value, pair.lease),
+        }
     }
 }
 
@@ -51,7 +60,8 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         TargetWriter { env, ledger, is_stopping, calls, renewals, last_warning_ms }
     }
 
-    /// Retries `call` for as long as it fails with an outage. Once the mirror is stopping, it retries only [`MAX_RETRIES_WHILE_STOPPING`] more times.
+    /// Retries `call` for as long as it fails with an outage. Once the mirror is stopping, it
+    /// retries only [`MAX_RETRIES_WHILE_STOPPING`] more times.
     pub(super) async fn with_retries<T>(
         &self,
         mut call: impl AsyncFnMut() -> Result<T, MirrorError>,
@@ -59,7 +69,11 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         let mut failure_count = 0;
         loop {
             let failure = match call().await {
-                Err(failure) if failure.is_outage() && failure_count < MAX_RETRIES_WHILE_STOPPING => failure,
+                Err(failure)
+                    if failure.is_outage() && failure_count < MAX_RETRIES_WHILE_STOPPING =>
+                {
+                    failure
+                }
                 result => return result,
             };
             if self.is_stopping.get() {
@@ -83,31 +97,39 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         }
     }
 
-    /// Applies `changes`, which must have distinct keys, in one transaction. Skips the keys that another client has changed in the target.
+    /// Applies `changes`, which must have distinct keys, in one transaction. Skips the keys that
+    /// another client has changed in the target.
     pub(super) async fn write(&self, changes: &[MirroredChange]) -> Result<(), BatchError> {
         let mut remaining = Vec::from_iter(changes);
         loop {
-            let writes =
-                Vec::from_iter(remaining.iter().filter_map(|change| self.ledger.borrow_mut().begin_write(change)));
+            let writes = Vec::from_iter(
+                remaining.iter().filter_map(|change| self.ledger.borrow_mut().begin_write(change)),
+            );
             if writes.is_empty() {
                 return Ok(());
             }
 
-            let leases =
-                BTreeSet::from_iter(writes.iter().map(|write| write.change.lease).filter(|id| *id != 0));
+            let leases = BTreeSet::from_iter(
+                writes.iter().map(|write| write.change.lease).filter(|id| *id != 0),
+            );
             self.grant(&leases).await?;
 
-            // The compares let at most one attempt succeed, so it is safe to retry after an unknown outcome.
+            // The compares let at most one attempt succeed, so it is safe to retry after an unknown
+            // outcome.
             let guards = Vec::from_iter(writes.iter().map(guard));
             let request = chained_txn(&guards, &Vec::from_iter(writes.iter().map(operation)));
-            remaining = match self.with_retries(async || self.env.txn(request.clone()).await).await {
+            remaining = match self.with_retries(async || self.env.txn(request.clone()).await).await
+            {
                 Ok(response) if has_chain_succeeded(&response) => {
                     let mut ledger = self.ledger.borrow_mut();
-                    writes.iter().for_each(|write| ledger.record_applied(write, response.revision()));
+                    writes
+                        .iter()
+                        .for_each(|write| ledger.record_applied(write, response.revision()));
                     return Ok(());
                 }
                 Ok(_) => self.reconcile_failed_txn(&writes).await?,
-                // A lease has expired in the target. The renewals find out which, and the next iteration grants it again.
+                // A lease has expired in the target. The renewals find out which, and the next
+                // iteration grants it again.
                 Err(MirrorError::Target(error)) if error.is_not_found() => {
                     self.renew(leases).await?;
                     writes.iter().map(|write| write.change).collect()
@@ -120,16 +142,26 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         }
     }
 
-    /// Reads the keys of a transaction whose compares failed, and updates the ledger with what the target has. Returns the changes that must be planned again.
-    async fn reconcile_failed_txn<'c>(&self, writes: &[GuardedWrite<'c>]) -> Result<Vec<&'c MirroredChange>, MirrorError> {
-        let read = async |index: usize| self.read_if_changed(&writes[index]).await.map(|key_state| (index, key_state));
+    /// Reads the keys of a transaction whose compares failed, and updates the ledger with what the
+    /// target has. Returns the changes that must be planned again.
+    async fn reconcile_failed_txn<'c>(
+        &self,
+        writes: &[GuardedWrite<'c>],
+    ) -> Result<Vec<&'c MirroredChange>, MirrorError> {
+        let read = async |index: usize| {
+            self.read_if_changed(&writes[index]).await.map(|key_state| (index, key_state))
+        };
         let mut read = self.calls.call_each(0..writes.len(), read).await?;
         read.sort_by_key(|(index, _)| *index);
         let states = Vec::from_iter(writes.iter().zip(read.into_iter().map(|(_, state)| state)));
 
-        // A key may be missing because its lease expired, or because another client deleted it. Renew the leases of missing keys first, so that the ledger has recorded any expiry before it decides.
+        // A key may be missing because its lease expired, or because another client deleted it.
+        // Renew the leases of missing keys first, so that the ledger has recorded any expiry before
+        // it decides.
         let mut leases = BTreeSet::new();
-        for (write, _) in states.iter().filter(|(_, state)| matches!(state, TargetKeyState::Changed(None))) {
+        for (write, _) in
+            states.iter().filter(|(_, state)| matches!(state, TargetKeyState::Changed(None)))
+        {
             leases.extend(self.ledger.borrow().leases_of(&write.change.key));
         }
         self.renew(leases).await?;
@@ -145,8 +177,13 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         Ok(remaining)
     }
 
-    /// Checks whether the key of `write` still has the expected revision in the target. Reads the key without its value first, and fetches the value, which may be large, only if the revision differs.
-    async fn read_if_changed(&self, write: &GuardedWrite<'_>) -> Result<TargetKeyState, MirrorError> {
+    /// Checks whether the key of `write` still has the expected revision in the target. Reads the
+    /// key without its value first, and fetches the value, which may be large, only if the revision
+    /// differs.
+    async fn read_if_changed(
+        &self,
+        write: &GuardedWrite<'_>,
+    ) -> Result<TargetKeyState, MirrorError> {
         let request = RangeRequest::new(&write.change.key);
         let mut found = None;
         for request in [request.clone().keys_only(), request] {
@@ -158,7 +195,8 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         Ok(TargetKeyState::Changed(found.as_ref().map(TargetVersion::of)))
     }
 
-    /// Grants those of the leases `ids` that the target is not known to have, with the same ids and times to live as in the source.
+    /// Grants those of the leases `ids` that the target is not known to have, with the same ids and
+    /// times to live as in the source.
     async fn grant(&self, ids: &BTreeSet<i64>) -> Result<(), MirrorError> {
         let missing = Vec::from_iter(
             ids.iter().copied().filter(|id| !self.ledger.borrow().leases.exists_in_target(*id)),
@@ -175,8 +213,12 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         self.calls.call_each(missing, grant).await.map(drop)
     }
 
-    /// Renews the leases `ids` in the target, and records in the ledger those that have already expired.
-    pub(super) async fn renew(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), MirrorError> {
+    /// Renews the leases `ids` in the target, and records in the ledger those that have already
+    /// expired.
+    pub(super) async fn renew(
+        &self,
+        ids: impl IntoIterator<Item = i64>,
+    ) -> Result<(), MirrorError> {
         let renew = async |id| {
             let call = self.ledger.borrow().leases.begin_call(id, self.env.now_ms());
             let Some(ttl) = self.with_retries(async || self.env.renew(id).await).await? else {
@@ -185,7 +227,8 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
             self.ledger.borrow_mut().leases.confirm(call, ttl);
             Ok::<_, MirrorError>(None)
         };
-        let expired = Vec::from_iter(self.renewals.call_each(ids, renew).await?.into_iter().flatten());
+        let expired =
+            Vec::from_iter(self.renewals.call_each(ids, renew).await?.into_iter().flatten());
 
         let mut ledger = self.ledger.borrow_mut();
         expired.iter().for_each(|(_, call)| ledger.leases.mark_missing(*call));

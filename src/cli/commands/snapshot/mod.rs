@@ -1,4 +1,5 @@
-//! Saves, inspects, converts and restores backups: `mokv snapshot save`, `status`, `convert` and `restore`.
+//! Saves, inspects, converts and restores backups: `mokv snapshot save`, `status`, `convert` and
+//! `restore`.
 
 mod rotation;
 mod save;
@@ -8,7 +9,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
-use crate::backup::{self, RevisionBump, BackupFormat, MAX_BUMPED_REVISION, BackupSummary, RestoreTarget};
+use crate::backup::{
+    self, BackupFormat, BackupSummary, MAX_BUMPED_REVISION, RestoreTarget, RevisionBump,
+};
 use crate::cli::backup_input::{BackupInputArgs, RestorePointArgs, verify};
 use crate::cli::client::ClientArgs;
 use crate::cli::config::{self, ServeArgs};
@@ -141,9 +144,13 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             check_target(&converted)?;
             let (mut backup, _temp_file) = input.read(&at)?;
 
-            let is_for_etcd = to.map_or(backup.summary.etcd.is_none(), |to| to == ConvertFormat::Etcd);
+            let is_for_etcd =
+                to.map_or(backup.summary.etcd.is_none(), |to| to == ConvertFormat::Etcd);
             let kind = if is_for_etcd { BackupFormat::Etcd } else { BackupFormat::Mokv };
-            let target = RestoreTarget { skips_oversized: skip_oversized_keys, ..RestoreTarget::unlimited(kind) };
+            let target = RestoreTarget {
+                skips_oversized: skip_oversized_keys,
+                ..RestoreTarget::unlimited(kind)
+            };
             input.check_plan(&mut backup, &target)?;
 
             let summary = file::replace(&converted, |temp_file| {
@@ -159,7 +166,8 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
     }
 }
 
-/// Fails if `path` exists and is not a regular file. The final rename would otherwise replace a device or a pipe.
+/// Fails if `path` exists and is not a regular file. The final rename would otherwise replace a
+/// device or a pipe.
 fn check_target(path: &Path) -> Result<(), CliError> {
     let target = file::regular_target(path).map_err(|error| with_path(path, error))?;
     let not_a_file = || usage!("{} is not a file; give another name", display_name(path));
@@ -176,7 +184,8 @@ fn restore(
     let settings = config::resolve(serve)?.settings;
     config::etcd::unread_variables_warning().inspect(|message| warning!("{message}"));
 
-    // Verify the backup before touching the data directory, so that a corrupt backup leaves it empty.
+    // Verify the backup before touching the data directory, so that a corrupt backup leaves it
+    // empty.
     let (mut backup, _temp_file) = input.read(at)?;
     let memory_bytes = memory_limit_bytes(settings.max_memory_bytes);
     let bump = RevisionBump { min_increase: min_bump, unix_ms: point_in_time::now_ms() };
@@ -195,7 +204,8 @@ fn restore(
              later changes, for example with `mokv auth apply` (docs/restore.md)"
         );
     } else if settings.network.client_tls.is_some() {
-        // The server uses TLS, so it is probably meant to be secured. A backup from before `auth enable` would turn access control off without anyone noticing.
+        // The server uses TLS, so it is probably meant to be secured. A backup from before
+        // `auth enable` would turn access control off without anyone noticing.
         note!("access control is off in this backup; if it was turned on later, do that again");
     }
 

@@ -1,8 +1,13 @@
 //! Removes the oldest backups of a series: `mokv snapshot save --keep`.
 //!
-//! A series consists of the backups of one cluster in one directory whose names differ only in their runs of digits. A long run is taken as a date, and must have the same length in all names: `202701` and `2027010913` come from different schedules. A cluster that has lost its data gets a new id, so its saves never remove the backups of its predecessor.
+//! A series consists of the backups of one cluster in one directory whose names differ only in
+//! their runs of digits. A long run is taken as a date, and must have the same length in all names:
+//! `202701` and `2027010913` come from different schedules. A cluster that has lost its data gets a
+//! new id, so its saves never remove the backups of its predecessor.
 //!
-//! Several hosts may save into one directory at the same time, without a shared lock. They all rank the backups in the same order, and each removes a backup only if it sees at least `--keep` backups of a higher rank. So no host ever removes one of the highest-ranked backups.
+//! Several hosts may save into one directory at the same time, without a shared lock. They all rank
+//! the backups in the same order, and each removes a backup only if it sees at least `--keep`
+//! backups of a higher rank. So no host ever removes one of the highest-ranked backups.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirEntry, File};
@@ -12,13 +17,15 @@ use std::time::SystemTime;
 
 use crate::backup::BackupLabel;
 use crate::cli::exit::{CliError, note, warning};
-use crate::cli::file::{self, with_path, directory_of};
+use crate::cli::file::{self, directory_of, with_path};
 use crate::cli::quoting::display_name;
 
-/// A run of at least this many digits counts as a date, whose length must match. A shorter run may be a counter, which can gain a digit.
+/// A run of at least this many digits counts as a date, whose length must match. A shorter run may
+/// be a counter, which can gain a digit.
 const MIN_DATE_DIGITS: usize = 6;
 
-/// A backup file in the directory. The derived order ranks backups by revision first, so a wrong clock can affect only the order of backups with the same revision.
+/// A backup file in the directory. The derived order ranks backups by revision first, so a wrong
+/// clock can affect only the order of backups with the same revision.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct BackupFileRank {
     revision: u64,
@@ -30,15 +37,18 @@ struct BackupFileRank {
 #[derive(Default)]
 struct RotationPlan<'a> {
     removed: Vec<&'a BackupFileRank>,
-    /// The backups that resemble the series but do not count towards `--keep`, each with the reason for the warning.
+    /// The backups that resemble the series but do not count towards `--keep`, each with the reason
+    /// for the warning.
     uncounted: Vec<(&'a BackupFileRank, &'static str)>,
 }
 
-/// Removes all but the newest `keep` backups in the series of the new backup at `path`, and prints their names.
+/// Removes all but the newest `keep` backups in the series of the new backup at `path`, and prints
+/// their names.
 pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
     let dir = directory_of(path);
     let backups = list_backups(dir).map_err(|error| with_path(dir, error))?;
-    // If the new backup is gone, a concurrent later save has removed it, and the older ones with it.
+    // If the new backup is gone, a concurrent later save has removed it, and the older ones with
+    // it.
     let Some(new) = backups.iter().find(|backup| Some(&*backup.name) == path.file_name()) else {
         return Ok(());
     };
@@ -59,7 +69,9 @@ pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
             Ok(()) => note!("removed {}", display_name(&path)),
             // A concurrent save has already removed the file.
             Err(_) if !path.exists() => {}
-            Err(error) => return Err(with_path(&path, format!("--keep cannot remove it: {error}"))),
+            Err(error) => {
+                return Err(with_path(&path, format!("--keep cannot remove it: {error}")));
+            }
         }
     }
     Ok(())
@@ -76,7 +88,8 @@ fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) ->
             (true, false) => {
                 "whose name differs in more than its digits, or has a date of another length"
             }
-            // An older file with a higher revision means that the store was rolled back. If such backups counted, they would outrank the new ones, and take all the slots of `--keep`.
+            // An older file with a higher revision means that the store was rolled back. If such
+            // backups counted, they would outrank the new ones, and take all the slots of `--keep`.
             (true, true) if backup.revision > new.revision && backup.modified < new.modified => {
                 "which has a higher revision"
             }
@@ -88,14 +101,16 @@ fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) ->
         plan.uncounted.push((backup, reason));
     }
 
-    // Keep the highest ranks. Also keep anything that ranks above the new backup or was written after it.
+    // Keep the highest ranks. Also keep anything that ranks above the new backup or was written
+    // after it.
     series.sort_unstable();
     series.truncate(series.len().saturating_sub(keep));
     series.retain(|backup| *backup < new && backup.modified <= new.modified);
     RotationPlan { removed: series, ..plan }
 }
 
-/// Returns the pattern that all names of a series share: each counter is replaced by a single `0`, and each digit of a date by a `0`.
+/// Returns the pattern that all names of a series share: each counter is replaced by a single `0`,
+/// and each digit of a date by a `0`.
 fn name_pattern(name: &OsStr) -> Vec<u8> {
     let runs = name.as_encoded_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
     let pattern_of = |run: &[u8]| {
@@ -114,7 +129,8 @@ fn list_backups(dir: &Path) -> io::Result<Vec<BackupFileRank>> {
     Ok(backups)
 }
 
-/// Reads the label of a backup file. Returns `None` for any other entry, for a file that a save is still writing or has set aside, and for a file that was just removed.
+/// Reads the label of a backup file. Returns `None` for any other entry, for a file that a save is
+/// still writing or has set aside, and for a file that was just removed.
 fn read_backup_file(entry: &DirEntry) -> Option<BackupFileRank> {
     let name = entry.file_name();
     let metadata = entry.metadata().ok()?;
@@ -124,7 +140,12 @@ fn read_backup_file(entry: &DirEntry) -> Option<BackupFileRank> {
 
     let label = BackupLabel::read(File::open(entry.path()).ok()?).ok()?;
     let BackupLabel { cluster, revision, has_hash, .. } = label;
-    has_hash.then_some(BackupFileRank { revision, modified: metadata.modified().ok()?, name, cluster })
+    has_hash.then_some(BackupFileRank {
+        revision,
+        modified: metadata.modified().ok()?,
+        name,
+        cluster,
+    })
 }
 
 #[cfg(test)]
@@ -138,11 +159,13 @@ mod tests {
         BackupFileRank { revision, modified, name: name.into(), cluster: "a".to_owned() }
     }
 
-    /// Plans the rotation after the last of `backups` was saved. Returns the removed names and the uncounted names.
+    /// Plans the rotation after the last of `backups` was saved. Returns the removed names and the
+    /// uncounted names.
     fn outcome(backups: &[BackupFileRank], keep: usize) -> [Vec<&str>; 2] {
         let RotationPlan { removed, uncounted } = plan(backups, backups.last().unwrap(), keep);
         let uncounted = uncounted.into_iter().map(|(backup, _)| backup).collect();
-        [removed, uncounted].map(|list_backups| list_backups.iter().map(|it| it.name.to_str().unwrap()).collect())
+        [removed, uncounted]
+            .map(|list_backups| list_backups.iter().map(|it| it.name.to_str().unwrap()).collect())
     }
 
     #[test]
@@ -162,7 +185,11 @@ mod tests {
             ("1.mokv", "1-before-upgrade.mokv", false),
             ("a.mokv", "a1.mokv", false),
         ] {
-            assert_eq!(name_pattern(first.as_ref()) == name_pattern(second.as_ref()), are_alike, "{first}");
+            assert_eq!(
+                name_pattern(first.as_ref()) == name_pattern(second.as_ref()),
+                are_alike,
+                "{first}"
+            );
         }
     }
 

@@ -8,10 +8,10 @@ use super::rotation::remove_older;
 use super::{check_target, print};
 use crate::backup::{self, BackupLabel, BackupSummary};
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, note, usage, warning};
-use crate::cli::file::{self, MissingKeys, OldFileDecision, with_path, version_of};
-use crate::cli::output::{OutputPrinter, progress};
 use crate::cli::compression;
+use crate::cli::exit::{CliError, note, usage, warning};
+use crate::cli::file::{self, MissingKeys, OldFileDecision, version_of, with_path};
+use crate::cli::output::{OutputPrinter, progress};
 use crate::cli::quoting::display_name;
 use crate::server::backup::{self as files, BackupVerifier};
 use crate::server::memory_limit_bytes;
@@ -21,7 +21,8 @@ If FILE is a backup of another cluster, or has a higher revision, the command fi
 It becomes FILE.kept-N if the new backup has under half as many keys without a lease, and otherwise replaces \
 FILE.previous. --keep never removes such a file, and prints the names of those that it removes.";
 
-// The flags that select another source for a backup than the default, a running member with a quorum.
+// The flags that select another source for a backup than the default, a running member with a
+// quorum.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SaveSourceArgs {
     /// Save the member's own data, which may lack acknowledged writes; needs no quorum
@@ -64,7 +65,9 @@ pub(super) fn save(
     }
     check_target(file)?;
 
-    // Detect a concurrent save that replaces the file meanwhile. That excuses a higher revision in the old file only if this backup is from a member with a quorum, which is sure to have everything from before this command began.
+    // Detect a concurrent save that replaces the file meanwhile. That excuses a higher revision in
+    // the old file only if this backup is from a member with a quorum, which is sure to have
+    // everything from before this command began.
     let old_version = version_of(file);
     let is_current = !source.stale && source.data_dir.is_none();
     let (staleness, summary) = file::replace_or_keep(
@@ -98,20 +101,24 @@ pub(super) fn save(
 fn check_old_file(old: &Path, new: &Path, has_concurrent_save: bool) -> OldFileDecision {
     match discontinuity(old, new, has_concurrent_save) {
         Ok(warning) => OldFileDecision::decide(warning, || proof_of_loss(old, new)),
-        Err(error) if error.is_corruption() => {
-            compression::reason_to_keep(old).map_or(OldFileDecision::Overwrite, OldFileDecision::Keep)
-        }
-        // A concurrent save has just renamed the old file, so there is nothing to keep. That save may write a new file at any time, which must not be renamed by mistake.
+        Err(error) if error.is_corruption() => compression::reason_to_keep(old)
+            .map_or(OldFileDecision::Overwrite, OldFileDecision::Keep),
+        // A concurrent save has just renamed the old file, so there is nothing to keep. That save
+        // may write a new file at any time, which must not be renamed by mistake.
         Err(backup::BackupError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
             OldFileDecision::Overwrite
         }
-        Err(error) => OldFileDecision::Keep(format!("it may be a backup, but cannot be read: {error}")),
+        Err(error) => {
+            OldFileDecision::Keep(format!("it may be a backup, but cannot be read: {error}"))
+        }
     }
 }
 
 /// Returns a warning if the backup in `new` does not continue the history of the backup in `old`.
 ///
-/// `has_concurrent_save` means that another save wrote `old` while this one ran. `old` may then have the higher revision although nothing was lost, so it is also accepted if it continues `new`. Otherwise hosts with the same schedule would keep renaming each other's files.
+/// `has_concurrent_save` means that another save wrote `old` while this one ran. `old` may then
+/// have the higher revision although nothing was lost, so it is also accepted if it continues
+/// `new`. Otherwise hosts with the same schedule would keep renaming each other's files.
 fn discontinuity(
     old: &Path,
     new: &Path,
@@ -126,15 +133,22 @@ fn discontinuity(
     }
 
     Ok(Some(if old_label.cluster != new_label.cluster {
-        format!("it is a backup of the cluster {}, and the new one of {}", old_label.cluster, new_label.cluster)
+        format!(
+            "it is a backup of the cluster {}, and the new one of {}",
+            old_label.cluster, new_label.cluster
+        )
     } else if old_label.revision > new_label.revision {
-        format!("it has revision {}, and the new backup only {}", old_label.revision, new_label.revision)
+        format!(
+            "it has revision {}, and the new backup only {}",
+            old_label.revision, new_label.revision
+        )
     } else {
         format!("the new backup has another history at revision {}", old_label.revision)
     }))
 }
 
-/// Returns a description of the data loss if `new` has fewer than half as many keys without a lease as `old`, or if the keys cannot be counted.
+/// Returns a description of the data loss if `new` has fewer than half as many keys without a lease
+/// as `old`, or if the keys cannot be counted.
 fn proof_of_loss(old: &Path, new: &Path) -> Option<String> {
     let count = |path: &Path| {
         backup::count_unleased_keys(File::open(path)?, memory_limit_bytes(0), &progress())
@@ -176,7 +190,8 @@ fn copy_verified(
     Ok((staleness, summary))
 }
 
-/// Writes a backup to `out`, from a running member or from a data directory. Errors refer to `out` as `name`.
+/// Writes a backup to `out`, from a running member or from a data directory. Errors refer to `out`
+/// as `name`.
 fn copy(
     source: &SaveSourceArgs,
     client: &ClientArgs,

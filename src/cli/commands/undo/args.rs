@@ -2,10 +2,10 @@
 
 use clap::ArgGroup;
 
-use crate::backup::undo::{UndoRange, UndoPolicy};
+use crate::backup::undo::{UndoPolicy, UndoRange};
 use crate::cli::client::ClientArgs;
-use crate::cli::history_source::PointInTimeSourceArgs;
 use crate::cli::exit::{CliError, usage};
+use crate::cli::history_source::PointInTimeSourceArgs;
 use crate::cli::input::point_in_time::{self, RestorePoint};
 use crate::cli::output::OutputFormat;
 use crate::cli::quoting::SuggestedCommand;
@@ -82,30 +82,36 @@ struct UndoPolicyArgs {
 }
 
 impl UndoArgs {
-    /// Rejects an empty `--prefix`. It usually comes from an unset shell variable, and the undo would revert the keys of all programs.
+    /// Rejects an empty `--prefix`. It usually comes from an unset shell variable, and the undo
+    /// would revert the keys of all programs.
     pub(super) fn check_prefix(&self) -> Result<(), CliError> {
         if self.list || self.prefix.as_deref() != Some("") {
             return Ok(());
         }
 
-        let mut command = self.client.advice("undo").flag("all").number_if("revision", self.revision);
+        let mut command =
+            self.client.advice("undo").flag("all").number_if("revision", self.revision);
         for (name, given) in [("to", self.to), ("until", self.until)] {
             match given {
                 Some(RestorePoint::Revision(revision)) => command = command.number(name, revision),
-                Some(RestorePoint::Time(unix_ms)) => command = command.option(name, point_in_time::rfc_3339(unix_ms)),
+                Some(RestorePoint::Time(unix_ms)) => {
+                    command = command.option(name, point_in_time::rfc_3339(unix_ms))
+                }
                 None => {}
             }
         }
-        let command =
-            self.with_flags(command.number_if("timeline", self.state.source.timeline), self.policy());
+        let command = self
+            .with_flags(command.number_if("timeline", self.state.source.timeline), self.policy());
 
-        // Do not repeat the value of `--from`: it has not been validated yet, and a URL may contain a password.
+        // Do not repeat the value of `--from`: it has not been validated yet, and a URL may contain
+        // a password.
         let source = if self.state.source.from.is_some() { " with the same --from" } else { "" };
         let error = usage!("the prefix is empty; nothing was written");
         Err(error.with_remedy(format!("for all keys, run `{command}`{source}")))
     }
 
-    /// Returns a command line that repeats this undo with `policy`, for a message. It names the range by revisions, and omits `--yes`, so it asks before it writes.
+    /// Returns a command line that repeats this undo with `policy`, for a message. It names the
+    /// range by revisions, and omits `--yes`, so it asks before it writes.
     pub(super) fn command(&self, range: UndoRange, policy: UndoPolicy) -> SuggestedCommand {
         let mut undo = with_range_flags(self.client.advice("undo"), range);
         undo = match &self.prefix {
@@ -136,17 +142,21 @@ impl UndoArgs {
         self.prefix.as_deref().unwrap_or_default().as_bytes()
     }
 
-    /// Returns the range of revisions to undo. `resolve` converts a time or a revision into a revision; it is called for the start of the range first, and then for its end, if there is one.
+    /// Returns the range of revisions to undo. `resolve` converts a time or a revision into a
+    /// revision; it is called for the start of the range first, and then for its end, if there is
+    /// one.
     pub(super) fn undo_range(
         &self,
         default_base: Option<u64>,
         mut resolve: impl FnMut(RestorePoint) -> Result<u64, CliError>,
     ) -> Result<UndoRange, CliError> {
-        let base = self.revision.map(|revision| revision - 1).map(RestorePoint::Revision).or(self.to);
+        let base =
+            self.revision.map(|revision| revision - 1).map(RestorePoint::Revision).or(self.to);
         let base = base.or(default_base.map(RestorePoint::Revision));
         let missing = || usage!("an archive has many moments; give --to or --revision");
         let base = resolve(base.ok_or_else(missing)?)?;
-        let until = self.revision.map(RestorePoint::Revision).or(self.until).map(resolve).transpose()?;
+        let until =
+            self.revision.map(RestorePoint::Revision).or(self.until).map(resolve).transpose()?;
         if let Some(until) = until.filter(|until| *until < base) {
             return Err(usage!(
                 "--until is revision {until}, which is before {base}; give a later one"
@@ -160,8 +170,12 @@ impl UndoArgs {
     }
 }
 
-/// Adds the flags that name `range` by its revisions. A relative time such as `20m ago` would mean another range when the command is run later.
-pub(in crate::cli::commands) fn with_range_flags(undo: SuggestedCommand, range: UndoRange) -> SuggestedCommand {
+/// Adds the flags that name `range` by its revisions. A relative time such as `20m ago` would mean
+/// another range when the command is run later.
+pub(in crate::cli::commands) fn with_range_flags(
+    undo: SuggestedCommand,
+    range: UndoRange,
+) -> SuggestedCommand {
     let undo = match range.until {
         Some(until) if until == range.base + 1 => undo.number("revision", until),
         until => undo.number("to", range.base).number_if("until", until),

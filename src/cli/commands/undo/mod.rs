@@ -18,10 +18,10 @@ use mokv_client::{Client, Event, KeyValue, Keys, Past, WatchCreateRequest};
 use serde_json::json;
 use tracing::Level;
 
-use crate::cli::bulk::request_window::CallLimiter;
 use super::watch::json_pair;
-use crate::backup::undo::{UndoAction, PriorVersion, UndoRange, UndoStep};
-use crate::cli::exit::{CliError, print_with_advice, failed, note};
+use crate::backup::undo::{PriorVersion, UndoAction, UndoRange, UndoStep};
+use crate::cli::bulk::request_window::CallLimiter;
+use crate::cli::exit::{CliError, failed, note, print_with_advice};
 use crate::cli::input::confirm;
 use crate::cli::output::{OutputFormat, OutputPrinter, escape};
 use crate::cli::quoting::{SuggestedCommand, quote};
@@ -49,18 +49,22 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         return Err(no_change_error(revision, args));
     }
     let range = scan.range;
-    let ended_leases = writes::find_ended_leases(client, &CallLimiter::default(), scan.leases()).await?;
+    let ended_leases =
+        writes::find_ended_leases(client, &CallLimiter::default(), scan.leases()).await?;
     let mut steps = scan.plan(&ended_leases, args.policy());
 
-    // Without `--until`, the undo only restores old keys. A key that was created later does not prevent that, so it is left out of the plan and not counted as skipped.
+    // Without `--until`, the undo only restores old keys. A key that was created later does not
+    // prevent that, so it is left out of the plan and not counted as skipped.
     let is_newer = |step: &mut UndoStep| {
         range.until.is_none() && step.before.is_none() && !step.action.is_write()
     };
     let newer_key_count = steps.extract_if(.., is_newer).count();
 
-    let is_truncated = !args.dry_run && args.format() != OutputFormat::Json && io::stdout().is_terminal();
+    let is_truncated =
+        !args.dry_run && args.format() != OutputFormat::Json && io::stdout().is_terminal();
     match print(&steps, args.format(), if is_truncated { MAX_DISPLAYED_KEYS } else { usize::MAX }) {
-        // A closed pipe normally counts as success. Here it must be a failure, because the undo stops before its writes.
+        // A closed pipe normally counts as success. Here it must be a failure, because the undo
+        // stops before its writes.
         Err(error) if !args.dry_run => {
             return Err(failed!("{error}; nothing was written"));
         }
@@ -83,13 +87,17 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     }
 
     let progress = UndoProgress::default();
-    let result = writes::write(client, &mut steps, &progress, args.policy(), args.client.timeout).await;
+    let result =
+        writes::write(client, &mut steps, &progress, args.policy(), args.client.timeout).await;
 
-    // These steps were all writes. Any that is now a skip had its key or its lease changed after the plan was made.
+    // These steps were all writes. Any that is now a skip had its key or its lease changed after
+    // the plan was made.
     steps.retain(|step| !step.action.is_write());
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
-    let revisions =
-        progress.revisions.get().map(|(first, last)| format!(" in the revisions {first} to {last}"));
+    let revisions = progress
+        .revisions
+        .get()
+        .map(|(first, last)| format!(" in the revisions {first} to {last}"));
     note!("put back {} keys{}", progress.written_count.get(), revisions.unwrap_or_default());
     if !steps.is_empty() {
         note!("skipped {} more that changed meanwhile", steps.len());
@@ -97,7 +105,11 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 
     result.inspect_err(|_| {
         let again = args.command(range, args.policy());
-        print_with_advice(Level::INFO, "mokv: the undo is incomplete", &format!("; repeat it with `{again}`"));
+        print_with_advice(
+            Level::INFO,
+            "mokv: the undo is incomplete",
+            &format!("; repeat it with `{again}`"),
+        );
     })?;
     check_skips(skipped.iter().chain(&steps), newer_key_count, args, range)?;
     printed
@@ -106,7 +118,8 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 fn no_change_error(revision: u64, args: &UndoArgs) -> CliError {
     let list = args.client.advice("undo").flag("list");
     match args.prefix() {
-        // Every revision changes at least one key. Without a prefix, finding none means that the source lacks the events of this revision.
+        // Every revision changes at least one key. Without a prefix, finding none means that the
+        // source lacks the events of this revision.
         [] => failed!(
             "found no change in revision {revision}, so nothing was written; check it with `{list}`, or \
              give an archive or a backup that has it in --from"
@@ -120,7 +133,9 @@ fn no_change_error(revision: u64, args: &UndoArgs) -> CliError {
     }
 }
 
-/// Fails if any key was skipped, because the undo is then incomplete. The error suggests a command that includes those keys. `newer_key_count` counts the keys that were created later and were left out of the plan; that command would delete them.
+/// Fails if any key was skipped, because the undo is then incomplete. The error suggests a command
+/// that includes those keys. `newer_key_count` counts the keys that were created later and were
+/// left out of the plan; that command would delete them.
 fn check_skips<'a>(
     skipped: impl Iterator<Item = &'a UndoStep>,
     newer_key_count: usize,
@@ -149,11 +164,17 @@ fn check_skips<'a>(
     Err(failed!("{count} keys were skipped").with_remedy(advice))
 }
 
-/// Prints the number of keys for each action to stderr, and the flags that would include the skipped ones.
+/// Prints the number of keys for each action to stderr, and the flags that would include the
+/// skipped ones.
 fn summarize(steps: &[UndoStep], newer_key_count: usize, range: UndoRange) {
-    let [create, update, delete, written_later, lease_ended] =
-        [UndoAction::Create, UndoAction::Update, UndoAction::Delete, UndoAction::SkipWritten, UndoAction::SkipLeaseEnded]
-            .map(|action| steps.iter().filter(|step| step.action == action).count());
+    let [create, update, delete, written_later, lease_ended] = [
+        UndoAction::Create,
+        UndoAction::Update,
+        UndoAction::Delete,
+        UndoAction::SkipWritten,
+        UndoAction::SkipLeaseEnded,
+    ]
+    .map(|action| steps.iter().filter(|step| step.action == action).count());
     let flags = with_range_flags(SuggestedCommand::default(), range);
     note!("undo{flags}: {create} keys to create, {update} to update, {delete} to delete");
     if range.until.is_none() {
@@ -163,14 +184,18 @@ fn summarize(steps: &[UndoStep], newer_key_count: usize, range: UndoRange) {
         );
     }
     if newer_key_count > 0 {
-        note!("leaving {newer_key_count} keys that were created later; --until or --overwrite includes them");
+        note!(
+            "leaving {newer_key_count} keys that were created later; --until or --overwrite includes them"
+        );
     }
     if written_later > 0 {
         let remedy = if range.until.is_some() { "--overwrite" } else { "--until or --overwrite" };
         note!("skipping {written_later} keys that were written later; {remedy} includes them");
     }
     if lease_ended > 0 {
-        note!("skipping {lease_ended} keys whose lease has ended; --drop-ended-leases includes them");
+        note!(
+            "skipping {lease_ended} keys whose lease has ended; --drop-ended-leases includes them"
+        );
     }
 }
 
@@ -236,7 +261,8 @@ fn json_step(step: &UndoStep) -> serde_json::Value {
     line
 }
 
-/// Implements `--list`: prints one line for each revision in the cluster's history that changed a key with the prefix.
+/// Implements `--list`: prints one line for each revision in the cluster's history that changed a
+/// key with the prefix.
 async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
     let mut printer = OutputPrinter::stdout();
@@ -254,16 +280,19 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 
     let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(1);
     let mut history = client.history(request).await?;
-    // The first event, the puts and the deletes of the revision that is being counted. Its events may arrive in several responses.
+    // The first event, the puts and the deletes of the revision that is being counted. Its events
+    // may arrive in several responses.
     let mut pending_revision: Option<(Event, u64, u64)> = None;
     while let Some(step) = history.next_kept().await? {
         let Past::Events(events) = step else {
-            // A compaction may have removed the remaining events of the pending revision, so drop its incomplete counts.
+            // A compaction may have removed the remaining events of the pending revision, so drop
+            // its incomplete counts.
             pending_revision = None;
             continue;
         };
         for event in events {
-            let finished = pending_revision.take_if(|(first, ..)| first.revision() != event.revision());
+            let finished =
+                pending_revision.take_if(|(first, ..)| first.revision() != event.revision());
             finished.map(&mut print).transpose()?;
 
             let is_delete = event.is_delete();

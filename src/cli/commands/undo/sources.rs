@@ -1,6 +1,8 @@
-//! Reads the data from which `mokv undo` plans its writes: the old versions of the keys, from the cluster's history, a backup or an archive, and their current versions.
+//! Reads the data from which `mokv undo` plans its writes: the old versions of the keys, from the
+//! cluster's history, a backup or an archive, and their current versions.
 //!
-//! etcd sends each revision as one message, which needs memory in addition to the old values: about 70 MB for a delete of 600,000 small keys.
+//! etcd sends each revision as one message, which needs memory in addition to the old values: about
+//! 70 MB for a delete of 600,000 small keys.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +13,11 @@ use crate::backup::archive::ResolvedPoint;
 use crate::backup::undo::{self, UndoRange, UndoScan, UndoTooLarge};
 use crate::cli::archive::{ArchiveHandle, ArchiveListing, for_client};
 use crate::cli::commands::export::key_progress_bar;
-use crate::cli::history_source::{ArchiveHistoryItem, OpenedBackup, HistorySource, PointInTimeSourceArgs, for_each_archived, max_held_bytes, revision_of};
 use crate::cli::exit::{CliError, failed, warning};
+use crate::cli::history_source::{
+    ArchiveHistoryItem, HistorySource, OpenedBackup, PointInTimeSourceArgs, for_each_archived,
+    max_held_bytes, revision_of,
+};
 
 impl From<UndoTooLarge> for CliError {
     fn from(error: UndoTooLarge) -> CliError {
@@ -50,9 +55,11 @@ pub(super) async fn scan_keys(client: &Client, args: &UndoArgs) -> Result<UndoSc
     bar.finish_and_clear();
 
     if let Some(until) = scan.range.until {
-        // A key that is missing now may have been deleted again after the undo range, on purpose. Read the later deletes from the cluster's history, so that such a key is not restored.
+        // A key that is missing now may have been deleted again after the undo range, on purpose.
+        // Read the later deletes from the cluster's history, so that such a key is not restored.
         let request = WatchCreateRequest::new(keys).deletes_only();
-        let mut history = client.history(request.start_revision(scanned_until.max(until) + 1)).await?;
+        let mut history =
+            client.history(request.start_revision(scanned_until.max(until) + 1)).await?;
         while let Some(step) = history.next_kept().await? {
             if let Past::Events(events) = step {
                 let mut deletes = events.iter().filter_map(|event| event.kv.as_ref());
@@ -63,20 +70,28 @@ pub(super) async fn scan_keys(client: &Client, args: &UndoArgs) -> Result<UndoSc
     Ok(scan)
 }
 
-/// Scans the cluster's history from the start of the undo range. Each event carries the previous version of its key, so one watch yields both the old and the current versions.
-async fn scan_history(client: &Client, args: &UndoArgs, current_revision: u64) -> Result<UndoScan, CliError> {
+/// Scans the cluster's history from the start of the undo range. Each event carries the previous
+/// version of its key, so one watch yields both the old and the current versions.
+async fn scan_history(
+    client: &Client,
+    args: &UndoArgs,
+    current_revision: u64,
+) -> Result<UndoScan, CliError> {
     let range = args.undo_range(None, revision_of)?;
     check_revision_exists(range.until.unwrap_or(range.base), current_revision)?;
     let mut scan = UndoScan::new(range, true, max_held_bytes());
     let bar = key_progress_bar(None);
     let compacted_error = |first: Option<u64>| {
-        let nearest = first.map_or_default(|oldest| format!(", and its history begins at {oldest}"));
+        let nearest =
+            first.map_or_default(|oldest| format!(", and its history begins at {oldest}"));
         failed!(
             "the cluster has compacted revision {}{nearest}; give an archive or a backup in --from",
             range.base
         )
     };
-    // `created` has the keys that the current revision has created. If the same revision deletes one again, that event has no previous version. For any other key, a missing previous version means that it was compacted.
+    // `created` has the keys that the current revision has created. If the same revision deletes
+    // one again, that event has no previous version. For any other key, a missing previous version
+    // means that it was compacted.
     let mut revision = 0;
     let mut created = BTreeSet::new();
     let mut add = |Event { kv, prev_kv, .. }| {
@@ -92,7 +107,9 @@ async fn scan_history(client: &Client, args: &UndoArgs, current_revision: u64) -
                 scan.add_before(change_of(&previous))?
             }
             None if change.version == 1 => _ = created.insert(change.key.clone()),
-            None if !created.contains(&change.key) => return Err(compacted_error(Some(change.revision()))),
+            None if !created.contains(&change.key) => {
+                return Err(compacted_error(Some(change.revision())));
+            }
             _ => {}
         }
         bar.inc(1);
@@ -110,18 +127,27 @@ async fn scan_history(client: &Client, args: &UndoArgs, current_revision: u64) -
     }
     bar.finish_and_clear();
 
-    // Check that the base revision still exists. A watch that starts exactly at the compacted revision succeeds, but silently misses the deletes of that revision.
+    // Check that the base revision still exists. A watch that starts exactly at the compacted
+    // revision succeeds, but silently misses the deletes of that revision.
     match client.range(RangeRequest::new(keys).at_revision(range.base).count_only()).await {
         Err(error) if error.is_compacted() => Err(compacted_error(None)),
         checked => Ok(checked.map(|_| scan)?),
     }
 }
 
-/// Scans a backup. Returns the scan, which still lacks the current versions, and the last revision whose changes it includes, or 0 if it includes none.
-fn scan_backup(opened: &mut OpenedBackup, args: &UndoArgs, current_revision: u64) -> Result<(UndoScan, u64), CliError> {
+/// Scans a backup. Returns the scan, which still lacks the current versions, and the last revision
+/// whose changes it includes, or 0 if it includes none.
+fn scan_backup(
+    opened: &mut OpenedBackup,
+    args: &UndoArgs,
+    current_revision: u64,
+) -> Result<(UndoScan, u64), CliError> {
     let last = opened.revision();
     let range = args.undo_range(Some(last), revision_of)?;
-    [range.base].into_iter().chain(args.revision).try_for_each(|revision| opened.check_has_revision(revision))?;
+    [range.base]
+        .into_iter()
+        .chain(args.revision)
+        .try_for_each(|revision| opened.check_has_revision(revision))?;
     let has_changes = range.until.is_some_and(|until| until <= last);
     if !has_changes {
         check_revision_exists(range.until.unwrap_or(0), current_revision)?;
@@ -129,20 +155,29 @@ fn scan_backup(opened: &mut OpenedBackup, args: &UndoArgs, current_revision: u64
 
     let mut scan = UndoScan::new(range, has_changes, max_held_bytes());
     if has_changes {
-        opened.for_each_version(range.base + 1..=last, |version| add_change(&mut scan, &version, args))?;
+        opened.for_each_version(range.base + 1..=last, |version| {
+            add_change(&mut scan, &version, args)
+        })?;
     }
     add_old_versions(&mut scan, opened, args)?;
     Ok((scan, if has_changes { last } else { 0 }))
 }
 
-/// Scans an archive. Returns the scan, which still lacks the current versions, and the last revision whose changes it includes, or 0 if it includes none.
-fn scan_archive(archive: &ArchiveHandle, args: &UndoArgs, cluster_id: u64) -> Result<(UndoScan, u64), CliError> {
-    // The closure runs first for the start of the range, which selects the timeline, and then for its end.
+/// Scans an archive. Returns the scan, which still lacks the current versions, and the last
+/// revision whose changes it includes, or 0 if it includes none.
+fn scan_archive(
+    archive: &ArchiveHandle,
+    args: &UndoArgs,
+    cluster_id: u64,
+) -> Result<(UndoScan, u64), CliError> {
+    // The closure runs first for the start of the range, which selects the timeline, and then for
+    // its end.
     let mut located = None::<(ArchiveListing<'_>, ResolvedPoint)>;
     let range = args.undo_range(None, |point| {
         if let Some((listing, base)) = &located {
             let until = listing.locate(Some(point))?;
-            // The end lies behind a reconnect point of the archiver. Assemble its state, which fails unless its changes continue the same history as the old values.
+            // The end lies behind a reconnect point of the archiver. Assemble its state, which
+            // fails unless its changes continue the same history as the old values.
             if until.replay_path.is_some() && until.replay_path != base.replay_path {
                 OpenedBackup::from_archive(listing, &until)?;
             }
@@ -150,7 +185,8 @@ fn scan_archive(archive: &ArchiveHandle, args: &UndoArgs, cluster_id: u64) -> Re
         }
 
         let PointInTimeSourceArgs { source, cross_seams: cross_reconnects } = &args.state;
-        let mut listing = archive.list_for_state(source.timeline, Some(point), *cross_reconnects)?;
+        let mut listing =
+            archive.list_for_state(source.timeline, Some(point), *cross_reconnects)?;
         let base = listing.locate(Some(point))?;
         listing.reader.catalogs.retain(|candidate| candidate.timeline.number == base.timeline);
         Ok(located.insert((listing, base)).1.revision)
@@ -187,7 +223,8 @@ fn scan_archive(archive: &ArchiveHandle, args: &UndoArgs, cluster_id: u64) -> Re
         };
         scan_log(base.revision + 1, until)?;
 
-        // Changes after the range only reveal keys that were deleted again. If they cannot be read, continue: the comparison with the current versions still protects every later value.
+        // Changes after the range only reveal keys that were deleted again. If they cannot be read,
+        // continue: the comparison with the current versions still protects every later value.
         if let Err(error) = scan_log(until + 1, catalog.revisions().1) {
             warning!("keys that were deleted again later may return: {error}");
         }
@@ -220,7 +257,9 @@ fn add_old_versions(
 
 fn check_revision_exists(revision: u64, current_revision: u64) -> Result<(), CliError> {
     if revision > current_revision {
-        return Err(failed!("revision {revision} does not exist yet; the latest is {current_revision}"));
+        return Err(failed!(
+            "revision {revision} does not exist yet; the latest is {current_revision}"
+        ));
     }
     Ok(())
 }

@@ -1,8 +1,12 @@
-//! Makes the writes of `mokv undo`: at one revision if they fit into a transaction, and otherwise in batches.
+//! Makes the writes of `mokv undo`: at one revision if they fit into a transaction, and otherwise
+//! in batches.
 //!
-//! `mokv push` writes at one revision, so that no program sees half of its settings, and the undo of a push must do the same. A transaction of that size cannot hold a compare for each key, so a single compare of their whole range guards them all.
+//! `mokv push` writes at one revision, so that no program sees half of its settings, and the undo
+//! of a push must do the same. A transaction of that size cannot hold a compare for each key, so a
+//! single compare of their whole range guards them all.
 //!
-//! If a quota rejects a write, the steps that use no extra space are written first. The undo thus succeeds whenever its final state fits into the quota.
+//! If a quota rejects a write, the steps that use no extra space are written first. The undo thus
+//! succeeds whenever its final state fits into the quota.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +19,16 @@ use mokv_client::{
 };
 
 use crate::backup::undo::{UndoAction, UndoPolicy, UndoStep};
-use crate::cli::bulk::txn_limits::{MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since};
+use crate::cli::bulk::request_window::{BatchError, BatchedWrite, CallLimiter, write_all};
+use crate::cli::bulk::txn_limits::{
+    MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since,
+};
 use crate::cli::commands::export::{key_progress_bar, seconds_left};
-use crate::cli::bulk::request_window::{CallLimiter, BatchError, BatchedWrite, write_all};
 use crate::cli::exit::{CliError, failed};
 use crate::server::MAX_TXN_BYTES;
 
-/// The maximum number of attempts at a single transaction. An attempt fails if another client writes to the guarded range meanwhile.
+/// The maximum number of attempts at a single transaction. An attempt fails if another client
+/// writes to the guarded range meanwhile.
 const MAX_ATTEMPTS: usize = 5;
 
 /// The writes that the undo has made so far. It is also reported after a failure.
@@ -42,7 +49,8 @@ impl UndoProgress {
     }
 }
 
-/// A step of the plan, and whether a batch has already written or skipped it. A second pass after a quota error leaves out the finished steps.
+/// A step of the plan, and whether a batch has already written or skipped it. A second pass after a
+/// quota error leaves out the finished steps.
 struct PendingUndoStep<'a> {
     step: &'a mut UndoStep,
     is_done: bool,
@@ -58,7 +66,8 @@ impl BatchedWrite for &mut PendingUndoStep<'_> {
     }
 }
 
-/// Makes the writes of `steps`, which must be sorted by key. If a step's key has changed or its lease has ended since the plan, its action is changed to a skip.
+/// Makes the writes of `steps`, which must be sorted by key. If a step's key has changed or its
+/// lease has ended since the plan, its action is changed to a skip.
 pub(super) async fn write(
     client: &Client,
     steps: &mut [UndoStep],
@@ -78,9 +87,11 @@ pub(super) async fn write(
 
     let bar = key_progress_bar(Some(steps.len() as u64));
     let calls = CallLimiter::default();
-    let mut pending = Vec::from_iter(steps.iter_mut().map(|step| PendingUndoStep { step, is_done: false }));
+    let mut pending =
+        Vec::from_iter(steps.iter_mut().map(|step| PendingUndoStep { step, is_done: false }));
     let mut write_matching = async |is_wanted: fn(&UndoStep) -> bool| {
-        let wanted = pending.iter_mut().filter(|candidate| !candidate.is_done && is_wanted(candidate.step));
+        let wanted =
+            pending.iter_mut().filter(|candidate| !candidate.is_done && is_wanted(candidate.step));
         write_all(wanted, timeout, async |batch| {
             write_batch(client, &calls, batch, progress, policy).await?;
             batch.iter_mut().for_each(|written_step| written_step.is_done = true);
@@ -102,7 +113,9 @@ pub(super) async fn write(
     write_matching(|step| step.grows).await
 }
 
-/// Tries to make all writes in one transaction, and returns its revision. Returns `None` if nothing was written and the caller should use batches: the writes are too large, their range is too large or changes too often, or a lease has ended.
+/// Tries to make all writes in one transaction, and returns its revision. Returns `None` if nothing
+/// was written and the caller should use batches: the writes are too large, their range is too
+/// large or changes too often, or a lease has ended.
 async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option<u64>, Error> {
     if steps.len() > MAX_GUARDED_KEYS
         || steps.iter().map(UndoStep::bytes).sum::<usize>() > MAX_TXN_BYTES
@@ -112,7 +125,9 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
 
     // First try a flat transaction with a compare for each key.
     let (guards, writes) = guards_and_writes(steps);
-    if let Some(response) = send(client, flat_txn(&guards, &writes)).await?.filter(|sent| sent.succeeded) {
+    if let Some(response) =
+        send(client, flat_txn(&guards, &writes)).await?.filter(|sent| sent.succeeded)
+    {
         return Ok(Some(response.revision()));
     }
 
@@ -121,7 +136,8 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
     let last = &steps[steps.len() - 1].key;
     let range = Keys::between(first, [&last[..], &[0]].concat());
     for _ in 0..MAX_ATTEMPTS {
-        // The scan may be old, because the confirmation prompt came after it. Read the keys again, to get a recent revision for the range compare.
+        // The scan may be old, because the confirmation prompt came after it. Read the keys again,
+        // to get a recent revision for the range compare.
         let Some(revision) = skip_changed(client, range.clone(), steps).await? else { break };
 
         let (mut guards, writes) = guards_and_writes(steps);
@@ -135,7 +151,9 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
     Ok(None)
 }
 
-/// Returns the compares and the operations of the steps that write. The compares of existing keys come first: a large transaction keeps only the first compares, and the range compare cannot detect that such a key was deleted.
+/// Returns the compares and the operations of the steps that write. The compares of existing keys
+/// come first: a large transaction keeps only the first compares, and the range compare cannot
+/// detect that such a key was deleted.
 fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     let mut steps = Vec::from_iter(steps.iter().filter(|step| step.action.is_write()));
     let writes = steps.iter().copied().map(operation).collect();
@@ -143,7 +161,8 @@ fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     (steps.into_iter().map(guard).collect(), writes)
 }
 
-/// Sends a transaction. Returns `None` if it was rejected for exceeding a limit or for a missing lease, both of which batches can handle.
+/// Sends a transaction. Returns `None` if it was rejected for exceeding a limit or for a missing
+/// lease, both of which batches can handle.
 async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse>, Error> {
     match send_large_txn(client, request).await {
         Err(error) if exceeds_limits(&error) || error.is_not_found() => Ok(None),
@@ -151,7 +170,9 @@ async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse
     }
 }
 
-/// Reads the current revisions of the keys in `range`, and turns each step whose key has changed into a skip. Returns the revision of that read, or `None` if the range is too large to compare or was compacted during the read.
+/// Reads the current revisions of the keys in `range`, and turns each step whose key has changed
+/// into a skip. Returns the revision of that read, or `None` if the range is too large to compare
+/// or was compacted during the read.
 async fn skip_changed(
     client: &Client,
     range: Keys,
@@ -179,7 +200,8 @@ async fn skip_changed(
     Ok(Some(pages.revision()))
 }
 
-/// Writes a batch in one transaction, in which each step has its own compare. A step whose key has changed or whose lease has ended becomes a skip.
+/// Writes a batch in one transaction, in which each step has its own compare. A step whose key has
+/// changed or whose lease has ended becomes a skip.
 async fn write_batch(
     client: &Client,
     calls: &CallLimiter,
@@ -197,9 +219,14 @@ async fn write_batch(
             response => break response?,
         }
 
-        // A missing lease fails the whole transaction. Find the ended leases, update their steps, and retry.
-        let ended_leases =
-            find_ended_leases(client, calls, steps.iter().filter_map(|step| step.lease()).collect()).await?;
+        // A missing lease fails the whole transaction. Find the ended leases, update their steps,
+        // and retry.
+        let ended_leases = find_ended_leases(
+            client,
+            calls,
+            steps.iter().filter_map(|step| step.lease()).collect(),
+        )
+        .await?;
         if ended_leases.is_empty() {
             return Err(failed!("a lease was revoked and granted again").into());
         }
@@ -234,6 +261,7 @@ pub(super) async fn find_ended_leases(
     calls: &CallLimiter,
     leases: BTreeSet<i64>,
 ) -> Result<BTreeSet<i64>, Error> {
-    let check_lease = async |id| seconds_left(client, id).await.map(|seconds| (seconds == 0).then_some(id));
+    let check_lease =
+        async |id| seconds_left(client, id).await.map(|seconds| (seconds == 0).then_some(id));
     Ok(calls.call_each(leases, check_lease).await?.into_iter().flatten().collect())
 }

@@ -1,8 +1,12 @@
-//! Produces the events that `mokv watch` reports, one at a time: those of a plain watch or, with `--initial`, the updates of a [`Mirror`].
+//! Produces the events that `mokv watch` reports, one at a time: those of a plain watch or, with
+//! `--initial`, the updates of a [`Mirror`].
 //!
-//! A list of the current values is read completely into memory before its first value is reported. So a slow command cannot cause the list's revision to be compacted halfway, and never sees values of two revisions in one list.
+//! A list of the current values is read completely into memory before its first value is reported.
+//! So a slow command cannot cause the list's revision to be compacted halfway, and never sees
+//! values of two revisions in one list.
 //!
-//! The user's command acts on single keys. So if the cluster has lost its data, only the deletes of the lost keys are held back, and all other changes are still reported.
+//! The user's command acts on single keys. So if the cluster has lost its data, only the deletes of
+//! the lost keys are held back, and all other changes are still reported.
 
 use mokv_client::mvccpb::event::EventType;
 use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};
@@ -12,7 +16,8 @@ use crate::cli::exit::{CliError, CliExitCode, note, warning};
 /// An event to report.
 pub(super) struct ReportedEvent {
     pub(super) event: Event,
-    /// For an event from the initial list, the number of its values that are left to report, including this one. 0 for any later change.
+    /// For an event from the initial list, the number of its values that are left to report,
+    /// including this one. 0 for any later change.
     pub(super) initial_remaining: usize,
 }
 
@@ -30,7 +35,10 @@ enum WatchEventSource {
 }
 
 impl ReportedEventStream {
-    /// Yields the events of `watch`. With `in_parts`, a large revision is read in chunks, which saves memory. A slow consumer must pass false, so that each revision is read whole: otherwise a compaction could remove the rest of a revision that was already reported in part.
+    /// Yields the events of `watch`. With `in_parts`, a large revision is read in chunks, which
+    /// saves memory. A slow consumer must pass false, so that each revision is read whole:
+    /// otherwise a compaction could remove the rest of a revision that was already reported in
+    /// part.
     pub(super) fn from_watch(watch: Watch, in_parts: bool) -> ReportedEventStream {
         ReportedEventStream {
             source: WatchEventSource::Watch { watch, in_parts },
@@ -39,8 +47,13 @@ impl ReportedEventStream {
         }
     }
 
-    /// Yields a put for each current value, and then the changes. If there is no value, it starts with a delete of `key`, because the last value may have been deleted since an earlier run of the watch.
-    pub(super) async fn from_mirror(mut mirror: Mirror, key: &str) -> Result<ReportedEventStream, Error> {
+    /// Yields a put for each current value, and then the changes. If there is no value, it starts
+    /// with a delete of `key`, because the last value may have been deleted since an earlier run of
+    /// the watch.
+    pub(super) async fn from_mirror(
+        mut mirror: Mirror,
+        key: &str,
+    ) -> Result<ReportedEventStream, Error> {
         let mut first = loop {
             match mirror.next().await {
                 Err(error) if error.is_compacted() => note!("{error}; retrying"),
@@ -55,7 +68,11 @@ impl ReportedEventStream {
         }
 
         let queue = first.events.into_iter();
-        Ok(ReportedEventStream { source: WatchEventSource::Mirror(Box::new(mirror)), queue, is_initial: true })
+        Ok(ReportedEventStream {
+            source: WatchEventSource::Mirror(Box::new(mirror)),
+            queue,
+            is_initial: true,
+        })
     }
 
     /// Returns true if [`ReportedEventStream::next`] would wait for the cluster.
@@ -72,7 +89,9 @@ impl ReportedEventStream {
             }
 
             let events = match &mut self.source {
-                WatchEventSource::Watch { watch, in_parts } => next_watch_events(watch, *in_parts).await?,
+                WatchEventSource::Watch { watch, in_parts } => {
+                    next_watch_events(watch, *in_parts).await?
+                }
                 WatchEventSource::Mirror(mirror) => next_mirror_events(mirror).await?,
             };
             self.queue = events.into_iter();
@@ -93,11 +112,15 @@ async fn next_watch_events(watch: &mut Watch, in_parts: bool) -> Result<Vec<Even
     }
 }
 
-/// Waits for the mirror's next update, and returns its events in revision order. The result may be empty.
+/// Waits for the mirror's next update, and returns its events in revision order. The result may be
+/// empty.
 async fn next_mirror_events(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
     let mut update = loop {
         match mirror.next().await {
-            Err(error) if error.is_compacted() || CliExitCode::from(&error) == CliExitCode::Unavailable => {
+            Err(error)
+                if error.is_compacted()
+                    || CliExitCode::from(&error) == CliExitCode::Unavailable =>
+            {
                 note!("{error}; retrying");
             }
             update => break update?,

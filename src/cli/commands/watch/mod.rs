@@ -1,8 +1,13 @@
 //! Prints the changes of keys, or runs a command for each: `mokv watch`.
 //!
-//! With `--initial`, the watch first lists the current values, and lists them again after a compaction or a rollback. Events from such a list have no old value for `--prev-kv`. The watch holds the listed values in memory until it has reported them, and the names of the keys for as long as it runs.
+//! With `--initial`, the watch first lists the current values, and lists them again after a
+//! compaction or a rollback. Events from such a list have no old value for `--prev-kv`. The watch
+//! holds the listed values in memory until it has reported them, and the names of the keys for as
+//! long as it runs.
 //!
-//! The user's command shares the terminal with the watch. If the watch runs as PID 1, it reaps the processes that the command leaves behind. Ctrl-C, or a signal sent only to `mokv`, reaches the command exactly once, and the watch exits after the command has ended. Ctrl-Z suspends both.
+//! The user's command shares the terminal with the watch. If the watch runs as PID 1, it reaps the
+//! processes that the command leaves behind. Ctrl-C, or a signal sent only to `mokv`, reaches the
+//! command exactly once, and the watch exits after the command has ended. Ctrl-Z suspends both.
 
 mod changes;
 
@@ -23,7 +28,7 @@ use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::input::environment::WATCH_ENVS;
 use crate::cli::input::values;
 use crate::cli::output::{OutputPrinter, escape, json_value, print_with};
-use crate::cli::process::job::{self, ProcessGroupMode, ChildJob};
+use crate::cli::process::job::{self, ChildJob, ProcessGroupMode};
 use crate::cli::process::signals::SignalReceiver;
 use crate::cli::quoting::quote;
 use changes::{ReportedEvent, ReportedEventStream};
@@ -79,7 +84,8 @@ pub(crate) struct WatchArgs {
 }
 
 impl WatchArgs {
-    /// Removes the key from the arguments, and returns it. The key may itself follow two dashes, as in `watch -- KEY [-- COMMAND]`, in which case it was parsed as the start of the command.
+    /// Removes the key from the arguments, and returns it. The key may itself follow two dashes, as
+    /// in `watch -- KEY [-- COMMAND]`, in which case it was parsed as the start of the command.
     fn take_key(&mut self) -> Result<String, CliError> {
         let key = match self.key.take() {
             Some(key) => key,
@@ -131,7 +137,8 @@ fn is_program(word: &str) -> bool {
     word.contains('/') && std::fs::metadata(word).is_ok_and(is_executable)
 }
 
-/// Rejects an empty command after `--`, as an unset variable in `-- $COMMAND` produces. The invocation would otherwise run nothing, and succeed.
+/// Rejects an empty command after `--`, as an unset variable in `-- $COMMAND` produces. The
+/// invocation would otherwise run nothing, and succeed.
 pub(super) fn check_command(command: &[OsString]) -> Result<(), CliError> {
     if job::is_missing(command) {
         return Err(usage!(
@@ -148,7 +155,8 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
         check_command(&args.command)?;
     }
 
-    // Fall back to etcd's environment variables only if there is no command. A command inherits the endpoints, and could write to a cluster that the user did not choose.
+    // Fall back to etcd's environment variables only if there is no command. A command inherits the
+    // endpoints, and could write to a cluster that the user did not choose.
     if args.command.is_empty() {
         args.client.fill_from_etcd_env_if_no_local_server();
     }
@@ -158,8 +166,11 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
         let changes = if args.initial {
             let mirror = client.mirror(keys).holding_back_deletes();
-            ReportedEventStream::from_mirror(if args.prev_kv { mirror.with_previous() } else { mirror }, &key)
-                .await?
+            ReportedEventStream::from_mirror(
+                if args.prev_kv { mirror.with_previous() } else { mirror },
+                &key,
+            )
+            .await?
         } else {
             let start_revision = args.revision.unwrap_or(0);
             let request = WatchCreateRequest {
@@ -177,12 +188,17 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     })
 }
 
-async fn print_each(mut changes: ReportedEventStream, args: &WatchArgs, is_json: bool) -> Result<(), CliError> {
+async fn print_each(
+    mut changes: ReportedEventStream,
+    args: &WatchArgs,
+    is_json: bool,
+) -> Result<(), CliError> {
     let mut printer = OutputPrinter::stdout();
     for _ in 0..args.max_changes() {
         print(&mut printer, &changes.next().await?, is_json, args.prev_kv)?;
 
-        // Flush the buffered lines before waiting for more events, so that the reader sees them at once.
+        // Flush the buffered lines before waiting for more events, so that the reader sees them at
+        // once.
         if changes.is_drained() {
             printer.finish()?;
             printer = OutputPrinter::stdout();
@@ -208,7 +224,8 @@ async fn run_for_each(
         if args.client.output.is_some() || args.prev_kv {
             let printed = print_with(|out| print(out, &change, is_json, args.prev_kv));
 
-            // A closed pipe ends a watch without a command successfully. Here it is a failure, because the command has not run for this change.
+            // A closed pipe ends a watch without a command successfully. Here it is a failure,
+            // because the command has not run for this change.
             printed.map_err(|error| {
                 failed!("{error}; the command has not run; {}", resume_advice(&change, args))
             })?;
@@ -233,9 +250,15 @@ fn resume_advice(change: &ReportedEvent, args: &WatchArgs) -> String {
     }
 }
 
-/// Runs the command for one change. Returns its exit code or, if a signal interrupted it, the exit code for that signal.
-async fn run_command(change: &ReportedEvent, args: &WatchArgs, signals: &mut SignalReceiver) -> i32 {
-    let started = command_for(change, args).and_then(|command| ChildJob::start(command, ProcessGroupMode::Shared));
+/// Runs the command for one change. Returns its exit code or, if a signal interrupted it, the exit
+/// code for that signal.
+async fn run_command(
+    change: &ReportedEvent,
+    args: &WatchArgs,
+    signals: &mut SignalReceiver,
+) -> i32 {
+    let started = command_for(change, args)
+        .and_then(|command| ChildJob::start(command, ProcessGroupMode::Shared));
     let mut job = match started {
         Ok(job) => job,
         Err(error) => return job::cannot_run(&args.command[0], &error),
@@ -248,7 +271,8 @@ async fn run_command(change: &ReportedEvent, args: &WatchArgs, signals: &mut Sig
 fn command_for(change: &ReportedEvent, args: &WatchArgs) -> io::Result<Command> {
     let event = &change.event;
 
-    // Pass the value in an in-memory file. Writing a large value to a pipe would block if the command does not read it.
+    // Pass the value in an in-memory file. Writing a large value to a pipe would block if the
+    // command does not read it.
     let value = File::from(memfd_create("value", MemfdFlags::CLOEXEC)?);
     value.write_all_at(event.value().map_or(&[], |value| value), 0)?;
 
@@ -304,7 +328,8 @@ fn print(
     printer.line(format_args!("{revision}\t{kind}\t{key}\t{value}{tab}{old}"))
 }
 
-/// Returns a key and its value as a JSON object, with the same field names as a line of `mokv export`.
+/// Returns a key and its value as a JSON object, with the same field names as a line of
+/// `mokv export`.
 pub(super) fn json_pair(pair: &KeyValue) -> serde_json::Value {
     let (key, key_encoding) = json_value(&pair.key);
     let (value, encoding) = json_value(&pair.value);

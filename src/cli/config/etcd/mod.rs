@@ -4,7 +4,9 @@
 //!   words, ETCD_* variables, file ──sources──> flags ──translate, tls, url──> settings
 //! ```
 //!
-//! `table` lists how each flag is treated. A security flag either takes effect or is an error, never silently ignored. The exception is a data directory that comes from etcd: there a security flag without effect is only a warning, because an error would interrupt the migration.
+//! `table` lists how each flag is treated. A security flag either takes effect or is an error,
+//! never silently ignored. The exception is a data directory that comes from etcd: there a security
+//! flag without effect is only a warning, because an error would interrupt the migration.
 
 mod sources;
 mod table;
@@ -22,8 +24,8 @@ pub(crate) use sources::EtcdFlags;
 pub(crate) use translate::TranslatedFlags;
 
 use crate::server::ServerSettings;
-use crate::server::data_dir::{is_from_etcd, has_member_list};
-use crate::server::preflight::{PreflightCheck, CheckResult};
+use crate::server::data_dir::{has_member_list, is_from_etcd};
+use crate::server::preflight::{CheckResult, PreflightCheck};
 use translate::translate;
 
 /// The width to which the help is wrapped.
@@ -40,7 +42,8 @@ pub fn check(words: &[OsString], env: &[(OsString, OsString)], file: &[u8]) -> R
     plan(flags, env, |_| Ok(file.to_vec())).map(drop)
 }
 
-/// Translates `flags`, the variables `env` and any config file, which `read` loads, into a server's settings.
+/// Translates `flags`, the variables `env` and any config file, which `read` loads, into a server's
+/// settings.
 pub(crate) fn plan(
     mut flags: EtcdFlags,
     env: &[(OsString, OsString)],
@@ -55,7 +58,8 @@ pub(crate) fn plan(
         flags = flags.replaced_by_file(path, &yaml)?;
     }
 
-    // Some flags matter only at the first start. If the translation fails, retry it as for a restart, and keep the error in case this turns out to be a first start.
+    // Some flags matter only at the first start. If the translation fails, retry it as for a
+    // restart, and keep the error in case this turns out to be a first start.
     let mut first_start_errors = Vec::from_iter(flags.unsupported().map(|(_, error)| error));
     let mut plan = translate(&flags, env).or_else(|error| {
         first_start_errors.push(error.clone());
@@ -64,8 +68,18 @@ pub(crate) fn plan(
     plan.config_file = config_file;
 
     let unenforced = std::mem::take(&mut plan.unenforced);
-    downgrade_to_warnings(&mut plan, unenforced, is_from_etcd, "a flag for security protects nothing, as in etcd")?;
-    downgrade_to_warnings(&mut plan, first_start_errors, has_member_list, "ignored after the first start")?;
+    downgrade_to_warnings(
+        &mut plan,
+        unenforced,
+        is_from_etcd,
+        "a flag for security protects nothing, as in etcd",
+    )?;
+    downgrade_to_warnings(
+        &mut plan,
+        first_start_errors,
+        has_member_list,
+        "ignored after the first start",
+    )?;
     if let Some(given) = flags.enabled("enable-v2").filter(|_| is_from_etcd(&plan.settings)) {
         plan.warnings.push(PreflightCheck {
             name: "flags",
@@ -77,7 +91,8 @@ pub(crate) fn plan(
     Ok(plan)
 }
 
-/// Turns `errors` into warnings if `is_tolerated` accepts the data directory. Otherwise returns the first as an error.
+/// Turns `errors` into warnings if `is_tolerated` accepts the data directory. Otherwise returns the
+/// first as an error.
 fn downgrade_to_warnings(
     plan: &mut TranslatedFlags,
     errors: Vec<String>,
@@ -96,18 +111,28 @@ fn downgrade_to_warnings(
     Ok(())
 }
 
-/// Returns the settings with which `mokv etcd` would start, given the arguments `words` and the variables `env`.
-pub(crate) fn plan_from_args(words: &[OsString], env: &[(OsString, OsString)]) -> Result<TranslatedFlags, String> {
-    let flags = EtcdFlags::from_words(words)?.ok_or("`mokv etcd --help` lists the flags of etcd")?;
+/// Returns the settings with which `mokv etcd` would start, given the arguments `words` and the
+/// variables `env`.
+pub(crate) fn plan_from_args(
+    words: &[OsString],
+    env: &[(OsString, OsString)],
+) -> Result<TranslatedFlags, String> {
+    let flags =
+        EtcdFlags::from_words(words)?.ok_or("`mokv etcd --help` lists the flags of etcd")?;
     plan(flags, env, crate::text::read)
 }
 
 /// Returns the names of the variables in `env` that set a flag of etcd.
 pub(crate) fn variables(env: &[(OsString, OsString)]) -> Vec<&str> {
     let is_flag = |name: &str| table::find(&name.to_ascii_lowercase().replace('_', "-")).is_some();
-    let names = env.iter().filter(|variable| !variable.1.is_empty()).filter_map(|variable| variable.0.to_str());
+    let names = env
+        .iter()
+        .filter(|variable| !variable.1.is_empty())
+        .filter_map(|variable| variable.0.to_str());
     let mut names: Vec<_> = names
-        .filter(|variable| *variable != "ETCD_VERSION" && variable.strip_prefix("ETCD_").is_some_and(is_flag))
+        .filter(|variable| {
+            *variable != "ETCD_VERSION" && variable.strip_prefix("ETCD_").is_some_and(is_flag)
+        })
         .collect();
     names.sort_unstable();
     names
@@ -151,7 +176,10 @@ pub(crate) fn help() -> String {
 /// Returns the reference part of docs/reference/etcd-flags.md.
 #[cfg(test)]
 pub(crate) fn manual() -> String {
-    let names = |names| Vec::from_iter(table::dashed_names(names).map(|flag_name| format!("`{flag_name}`"))).join(", ");
+    let names = |names| {
+        Vec::from_iter(table::dashed_names(names).map(|flag_name| format!("`{flag_name}`")))
+            .join(", ")
+    };
     let section = |title, column, rows: &[(&'static str, &str)]| {
         let rows: String =
             rows.iter().map(|row| format!("| {} | {} |\n", names(row.0), row.1)).collect();

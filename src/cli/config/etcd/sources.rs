@@ -1,16 +1,17 @@
 //! Reads etcd's flags from the command line, the `ETCD_*` variables, or a file.
 //!
-//! As in etcd, a config file replaces both other sources, and setting both a flag and its variable is a conflict.
+//! As in etcd, a config file replaces both other sources, and setting both a flag and its variable
+//! is a conflict.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::table::{self, EtcdFlagEffect, EtcdFlag};
+use super::table::{self, EtcdFlag, EtcdFlagEffect};
 use crate::cli::config::layer::SettingValue;
 use crate::cli::config::yaml::{self, YamlMapping, YamlNode, YamlScalar, YamlScalarType};
-use crate::cli::input::environment::{is_service_link, closest_name};
+use crate::cli::input::environment::{closest_name, is_service_link};
 use crate::cli::input::values;
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 
 /// The maximum edit distance between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
@@ -23,7 +24,8 @@ const NANOSECOND_FLAGS: [&str; 6] = [
     "warning-unary-request-duration",
     "warning-apply-duration",
 ];
-/// The supported flags whose value in a config file is a number, which may be written in any YAML notation.
+/// The supported flags whose value in a config file is a number, which may be written in any YAML
+/// notation.
 const NUMERIC_FLAGS: [&str; 9] = [
     "heartbeat-interval",
     "election-timeout",
@@ -40,14 +42,16 @@ const NUMERIC_FLAGS: [&str; 9] = [
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EtcdFlags {
     values: BTreeMap<&'static str, SettingValue>,
-    /// For the "ignored" warning: unknown variables and keys, and flags that a config file has overridden.
+    /// For the "ignored" warning: unknown variables and keys, and flags that a config file has
+    /// overridden.
     pub(super) unused: Vec<String>,
     /// Error messages for security flags and keys that have no effect, as they have none in etcd.
     pub(super) unenforced: Vec<String>,
 }
 
 impl EtcdFlags {
-    /// Parses a command line with the syntax of Go's package `flag`. Returns `None` if it asks for help.
+    /// Parses a command line with the syntax of Go's package `flag`. Returns `None` if it asks for
+    /// help.
     pub(crate) fn from_words(words: &[OsString]) -> Result<Option<EtcdFlags>, String> {
         let mut flags = EtcdFlags::default();
         let mut words = words.iter().map(|word| word.to_str().ok_or_else(|| not_utf8(word)));
@@ -62,7 +66,8 @@ impl EtcdFlags {
 
             let rest = word.strip_prefix("--").or(word.strip_prefix('-'));
             let rest = rest.ok_or_else(|| not_a_flag(word))?;
-            let (name, value) = rest.split_once('=').map_or((rest, None), |pair| (pair.0, Some(pair.1)));
+            let (name, value) =
+                rest.split_once('=').map_or((rest, None), |pair| (pair.0, Some(pair.1)));
             if matches!(name, "h" | "help") {
                 return Ok(None);
             }
@@ -86,12 +91,14 @@ impl EtcdFlags {
             let variable = variable.to_string_lossy();
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             if name == "ROOT_PASSWORD" {
-                // The start script of some container images enables access control with this variable. mökv does not.
+                // The start script of some container images enables access control with this
+                // variable. mökv does not.
                 self.unused.push(format!("{variable} (access control needs `mokv auth enable`)"));
                 continue;
             }
 
-            // Container images put their version in ETCD_VERSION, so it must not act as `--version`.
+            // Container images put their version in ETCD_VERSION, so it must not act as
+            // `--version`.
             let flag = table::find(&name.to_ascii_lowercase().replace('_', "-"));
             let Some(flag) = flag.filter(|flag| flag.name != "version") else {
                 if !is_service_link(&variable, &value.to_string_lossy()) {
@@ -105,7 +112,8 @@ impl EtcdFlags {
                 self.set(flag, SettingValue::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
-                // A config file overrides both values, so the conflict then matters only for a flag that must not be ignored.
+                // A config file overrides both values, so the conflict then matters only for a flag
+                // that must not be ignored.
                 if !has_file || flag.requests_protection(&self.values[flag.name].text) {
                     let other = earlier.origin;
                     return Err(format!("{other} and {variable} differ; remove one of them"));
@@ -116,11 +124,14 @@ impl EtcdFlags {
         Ok(())
     }
 
-    /// Returns the flags of the config file `yaml`, which replace those in `self`. `path` names the file in messages.
+    /// Returns the flags of the config file `yaml`, which replace those in `self`. `path` names the
+    /// file in messages.
     pub(super) fn replaced_by_file(mut self, path: &str, yaml: &[u8]) -> Result<EtcdFlags, String> {
         let documents = yaml::documents(yaml).map_err(|problem| format!("{path}: {problem}"))?;
-        let mut file = EtcdFlags { unused: std::mem::take(&mut self.unused), ..EtcdFlags::default() };
-        // etcd reads only the first YAML document. Later ones go into `self`, whose values are all reported as dropped below.
+        let mut file =
+            EtcdFlags { unused: std::mem::take(&mut self.unused), ..EtcdFlags::default() };
+        // etcd reads only the first YAML document. Later ones go into `self`, whose values are all
+        // reported as dropped below.
         for (number, document) in (1..).zip(&documents) {
             match number {
                 1 => file.add_section(&format!("{path}: "), None, document)?,
@@ -136,7 +147,8 @@ impl EtcdFlags {
         Ok(file)
     }
 
-    /// Records that the value `dropped` has no effect, unless the effective value of the flag is the same.
+    /// Records that the value `dropped` has no effect, unless the effective value of the flag is
+    /// the same.
     fn drop_value(&mut self, flag: EtcdFlag, dropped: &SettingValue, remedy: &str) {
         if self.get(flag.name).is_some_and(|given| given.text == dropped.text) {
             return;
@@ -147,7 +159,9 @@ impl EtcdFlags {
         }
     }
 
-    /// Adds the keys of a config file, or of one of its sections, whose flag names begin with `prefix`. `location` prefixes the origin in messages. As in etcd, keys are case-insensitive, and the last value of a repeated key wins.
+    /// Adds the keys of a config file, or of one of its sections, whose flag names begin with
+    /// `prefix`. `location` prefixes the origin in messages. As in etcd, keys are case-insensitive,
+    /// and the last value of a repeated key wins.
     fn add_section(
         &mut self,
         location: &str,
@@ -168,7 +182,8 @@ impl EtcdFlags {
             let name = match (prefix.unwrap_or_default(), key) {
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-                // etcd ignores a key that repeats the `peer-` prefix inside this section. Honour it, because its author clearly wanted the protection.
+                // etcd ignores a key that repeats the `peer-` prefix inside this section. Honour
+                // it, because its author clearly wanted the protection.
                 ("peer-", _) if key.starts_with("peer-") && !is_off => key.to_owned(),
                 (prefix, key) => format!("{prefix}{key}"),
             };
@@ -181,7 +196,8 @@ impl EtcdFlags {
                 }
                 (Some(_), _, _) => return Err(format!("{origin}: expected keys of its own")),
                 (None, Some(flag), _) => {
-                    let text = text_of(flag, value).map_err(|problem| format!("{origin}: {problem}"))?;
+                    let text =
+                        text_of(flag, value).map_err(|problem| format!("{origin}: {problem}"))?;
                     let earlier = self.set(flag, SettingValue { text, origin })?;
                     if let Some(mut earlier) =
                         earlier.filter(|previous| !matches!(&*previous.text, "false" | ""))
@@ -217,11 +233,13 @@ impl EtcdFlags {
         Ok(self.values.insert(flag.name, SettingValue { text: text.to_owned(), origin }))
     }
 
-    /// Returns the flags as they apply to a restart: without `initial-cluster`, and with the cluster state `existing`.
+    /// Returns the flags as they apply to a restart: without `initial-cluster`, and with the
+    /// cluster state `existing`.
     pub(super) fn for_restart(&self) -> EtcdFlags {
         let mut flags = self.clone();
         flags.values.remove("initial-cluster");
-        let existing = SettingValue::new("existing".to_owned(), self.origin("initial-cluster-state"));
+        let existing =
+            SettingValue::new("existing".to_owned(), self.origin("initial-cluster-state"));
         flags.values.insert("initial-cluster-state", existing);
         flags
     }
@@ -273,10 +291,13 @@ fn text_of(flag: EtcdFlag, value: &YamlNode) -> Result<String, String> {
         _ => {}
     }
 
-    let is_typed =
-        flag.is_switch || matches!(flag.effect, EtcdFlagEffect::Unsupported(_)) || NUMERIC_FLAGS.contains(&flag.name);
+    let is_typed = flag.is_switch
+        || matches!(flag.effect, EtcdFlagEffect::Unsupported(_))
+        || NUMERIC_FLAGS.contains(&flag.name);
     match value {
-        YamlNode::Scalar(scalar) if scalar.kind == YamlScalarType::Number && NANOSECOND_FLAGS.contains(&flag.name) => {
+        YamlNode::Scalar(scalar)
+            if scalar.kind == YamlScalarType::Number && NANOSECOND_FLAGS.contains(&flag.name) =>
+        {
             Ok(format!("{}ns", scalar.normalized()))
         }
         YamlNode::Scalar(scalar) if is_typed => Ok(scalar.normalized()),

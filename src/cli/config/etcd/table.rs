@@ -1,4 +1,5 @@
-//! Lists the flags of etcd 3.4 to 3.7, and how `mokv etcd` treats each. Its help and docs/reference/etcd-flags.md are generated from these lists.
+//! Lists the flags of etcd 3.4 to 3.7, and how `mokv etcd` treats each. Its help and
+//! docs/reference/etcd-flags.md are generated from these lists.
 
 /// One flag of etcd. `name` has no leading dashes.
 #[derive(Clone, Copy)]
@@ -13,15 +14,18 @@ pub(super) struct EtcdFlag {
 pub(super) enum EtcdFlagEffect {
     /// Translated into a mökv setting.
     Mapped,
-    /// Translated, and relevant to security. If such a flag cannot take effect, the start fails, unless the data directory comes from etcd.
+    /// Translated, and relevant to security. If such a flag cannot take effect, the start fails,
+    /// unless the data directory comes from etcd.
     Security,
     /// Has no effect, and is listed in a warning.
     Ignored,
-    /// Not supported: an error at the first start, and a warning at later ones. The text says what to do instead.
+    /// Not supported: an error at the first start, and a warning at later ones. The text says what
+    /// to do instead.
     Unsupported(&'static str),
 }
 
-/// Rows of space-separated flag names, each with its meaning in mökv. A name that ends in `?` is a boolean flag.
+/// Rows of space-separated flag names, each with its meaning in mökv. A name that ends in `?` is a
+/// boolean flag.
 type FlagRows = &'static [(&'static str, &'static str)];
 
 pub(super) const MAPPED: FlagRows = &[
@@ -137,7 +141,8 @@ pub(super) const IGNORED: &str = "\
     stop-grpc-service-on-defrag? strict-reconfig-check? txn-mode-write-with-shared-buffer? \
     unsafe-no-fsync? v2-deprecation";
 
-/// etcd's defaults for the security flags and the unsupported flags. Boolean flags that are not listed default to `false`.
+/// etcd's defaults for the security flags and the unsupported flags. Boolean flags that are not
+/// listed default to `false`.
 const DEFAULTS: [(&str, &str); 9] = [
     ("auth-token", "simple"),
     ("auth-token-ttl", "300"),
@@ -151,7 +156,8 @@ const DEFAULTS: [(&str, &str); 9] = [
 ];
 
 impl EtcdFlag {
-    /// Returns whether the value `text` asks for a security feature, and so must not be ignored silently.
+    /// Returns whether the value `text` asks for a security feature, and so must not be ignored
+    /// silently.
     pub(super) fn requests_protection(self, text: &str) -> bool {
         self.effect == EtcdFlagEffect::Security && !self.is_default(text)
     }
@@ -162,7 +168,8 @@ impl EtcdFlag {
         (!self.is_default(text) && !matches!(text, "false" | "off")).then_some(remedy)
     }
 
-    /// Returns whether `text` is etcd's default. Start scripts often export the defaults, which do not ask for any feature.
+    /// Returns whether `text` is etcd's default. Start scripts often export the defaults, which do
+    /// not ask for any feature.
     fn is_default(self, text: &str) -> bool {
         let default = DEFAULTS.iter().find(|entry| entry.0 == self.name).map(|entry| entry.1);
         text.is_empty() || Some(text) == default.or(self.is_switch.then_some("false"))
@@ -173,8 +180,10 @@ impl EtcdFlag {
 pub(super) fn flags() -> impl Iterator<Item = EtcdFlag> {
     let mapped = MAPPED.iter().map(|(names, _)| (*names, EtcdFlagEffect::Mapped));
     let security = SECURITY.iter().map(|(names, _)| (*names, EtcdFlagEffect::Security));
-    let unsupported = UNSUPPORTED.iter().map(|(names, remedy)| (*names, EtcdFlagEffect::Unsupported(remedy)));
-    let rows = mapped.chain(security).chain(unsupported).chain([(IGNORED, EtcdFlagEffect::Ignored)]);
+    let unsupported =
+        UNSUPPORTED.iter().map(|(names, remedy)| (*names, EtcdFlagEffect::Unsupported(remedy)));
+    let rows =
+        mapped.chain(security).chain(unsupported).chain([(IGNORED, EtcdFlagEffect::Ignored)]);
     rows.flat_map(|(names, effect)| {
         names.split(' ').map(move |name| EtcdFlag {
             name: name.trim_end_matches('?'),
@@ -184,7 +193,8 @@ pub(super) fn flags() -> impl Iterator<Item = EtcdFlag> {
     })
 }
 
-/// Returns the flag with this name. Accepts the prefix `experimental-`, which many flags had until etcd 3.6.
+/// Returns the flag with this name. Accepts the prefix `experimental-`, which many flags had until
+/// etcd 3.6.
 pub(super) fn find(name: &str) -> Option<EtcdFlag> {
     let name = name.trim_prefix("experimental-");
     flags().find(|flag| flag.name == name)

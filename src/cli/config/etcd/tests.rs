@@ -1,7 +1,11 @@
-//! Tests the translation of etcd's flags, with command lines that real installers and tools write, and with invalid ones.
+//! Tests the translation of etcd's flags, with command lines that real installers and tools write,
+//! and with invalid ones.
 
 use super::*;
-use crate::server::{StreamAddress, ListenAddr, LogFormat, NetworkSettings, ListenerScheme, ListenerServices, ServerSettings};
+use crate::server::{
+    ListenAddr, ListenerScheme, ListenerServices, LogFormat, NetworkSettings, ServerSettings,
+    StreamAddress,
+};
 
 const KUBEADM: &str = "--advertise-client-urls=https://10.0.0.5:2379 --cert-file=/pki/server.crt \
     --client-cert-auth=true --data-dir=/var/lib/etcd --experimental-initial-corrupt-check=true \
@@ -12,7 +16,8 @@ const KUBEADM: &str = "--advertise-client-urls=https://10.0.0.5:2379 --cert-file
     --peer-cert-file=/pki/peer.crt --peer-client-cert-auth=true --peer-key-file=/pki/peer.key \
     --peer-trusted-ca-file=/pki/ca.crt --snapshot-count=10000 --trusted-ca-file=/pki/ca.crt";
 
-/// Translates a command line whose leading `NAME=value` words are environment variables. The config file `f.yaml` contains `yaml`.
+/// Translates a command line whose leading `NAME=value` words are environment variables. The config
+/// file `f.yaml` contains `yaml`.
 fn with_file(line: &str, yaml: &str) -> Result<TranslatedFlags, String> {
     let mut words = line.split_whitespace().peekable();
     let variables =
@@ -31,10 +36,17 @@ fn planned(line: &str) -> (ServerSettings, NetworkSettings, Vec<String>) {
 }
 
 fn at(addr: &str) -> ListenAddr {
-    ListenAddr::At(addr.parse().map_or_else(|_| StreamAddress::Unix(addr.into()), StreamAddress::Ip))
+    ListenAddr::At(
+        addr.parse().map_or_else(|_| StreamAddress::Unix(addr.into()), StreamAddress::Ip),
+    )
 }
 
-fn listener(addr: &str, scheme: ListenerScheme, grpc: bool, gateway: bool) -> (ListenAddr, ListenerServices) {
+fn listener(
+    addr: &str,
+    scheme: ListenerScheme,
+    grpc: bool,
+    gateway: bool,
+) -> (ListenAddr, ListenerServices) {
     (at(addr), ListenerServices { scheme, grpc, gateway, metrics: true })
 }
 
@@ -43,7 +55,7 @@ fn advice_names_only_flags_that_the_server_has() {
     use strum::{IntoEnumIterator, VariantArray};
 
     use crate::cli::config::table::SETTINGS;
-    use crate::server::{AdviceNote, FlagNames, ClusterWaitReason};
+    use crate::server::{AdviceNote, ClusterWaitReason, FlagNames};
 
     let own = Vec::from_iter(SETTINGS.iter().map(|setting| setting.name));
     let of_etcd = Vec::from_iter(table::flags().map(|flag| flag.name));
@@ -118,7 +130,9 @@ fn kubeadm_gets_two_listeners_metrics_and_two_certificates() {
         [clients.cert.path, peers.cert.path],
         ["/pki/server.crt", "/pki/peer.crt"].map(Path::new)
     );
-    assert!(clients.trusted_ca.is_given() && clients.common_name_is_user && peers.trusted_ca.is_given());
+    assert!(
+        clients.trusted_ca.is_given() && clients.common_name_is_user && peers.trusted_ca.is_given()
+    );
     assert_eq!((settings.watch_progress_ms, &*settings.bind_addr), (5000, "10.0.0.5:2380"));
     assert_eq!(ignored, ["--experimental-initial-corrupt-check", "--snapshot-count"]);
 }

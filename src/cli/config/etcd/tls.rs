@@ -39,9 +39,12 @@ pub(super) const PEER: PortTlsFlags = PortTlsFlags {
 impl PortTlsFlags {
     /// Returns the TLS configuration of this port, or `None` if it uses no TLS.
     ///
-    /// A port uses TLS if it has an `https` URL. The peer port also does if it only has a certificate: etcd's procedure for enabling TLS adds the certificates first, and changes the URLs later.
+    /// A port uses TLS if it has an `https` URL. The peer port also does if it only has a
+    /// certificate: etcd's procedure for enabling TLS adds the certificates first, and changes the
+    /// URLs later.
     ///
-    /// The paths of a self-signed certificate are relative to the data directory. Errors about flags that etcd would ignore too are appended to `unenforced`.
+    /// The paths of a self-signed certificate are relative to the data directory. Errors about
+    /// flags that etcd would ignore too are appended to `unenforced`.
     pub(super) fn tls(
         &self,
         flags: &EtcdFlags,
@@ -59,7 +62,9 @@ impl PortTlsFlags {
 
         let has_early_peer_cert = self.name == PEER.name && first_on(&[&cert, &auto]).is_some();
         if !has_https && !has_early_peer_cert {
-            if let Some(given) = first_on(&[&cert, &key, &ca, &auto]).or(first_on(&flags_needing_ca)) {
+            if let Some(given) =
+                first_on(&[&cert, &key, &ca, &auto]).or(first_on(&flags_needing_ca))
+            {
                 unenforced.push(format!(
                     "{} has no effect, because no URL of --listen-{port}-urls is https; change the \
                      URL, or remove the flag",
@@ -81,7 +86,8 @@ impl PortTlsFlags {
         let mut tls = TlsConfig { hosts, ..protocols };
         let peer_ca = flags.enabled(&ca).filter(|_| self.name == PEER.name);
         match needs(first_on(&flags_needing_ca), &ca).and(needs(peer_ca, &cert)) {
-            // With a self-signed certificate, etcd ignores the port's other TLS flags, so this is not an error there.
+            // With a self-signed certificate, etcd ignores the port's other TLS flags, so this is
+            // not an error there.
             Err(error) if flags.enabled(&cert).is_none() && flags.enabled(&auto).is_some() => {
                 unenforced.push(error);
             }
@@ -129,7 +135,8 @@ impl PortTlsFlags {
         Ok(tls)
     }
 
-    /// Points `tls` at a self-signed certificate: the pair in `auto-tls/` if it exists, or else the one at etcd's paths in `fixtures/`.
+    /// Points `tls` at a self-signed certificate: the pair in `auto-tls/` if it exists, or else the
+    /// one at etcd's paths in `fixtures/`.
     fn use_self_signed(&self, tls: &mut TlsConfig, flag: String, years: u16) {
         let port = self.name;
         tls.self_signed_years = Some(years);
@@ -153,7 +160,9 @@ fn protocols(flags: &EtcdFlags) -> Result<TlsConfig, String> {
     let is_version = |name, version| match flags.get(name).map(|given| &*given.text) {
         None => Ok(false),
         Some(text @ ("TLS1.2" | "TLS1.3")) => Ok(text == version),
-        Some(text) => Err(flags.error_for(name, format!("{} is not TLS1.2 or TLS1.3", quote(text)))),
+        Some(text) => {
+            Err(flags.error_for(name, format!("{} is not TLS1.2 or TLS1.3", quote(text))))
+        }
     };
     let rejects_tls12 = is_version("tls-min-version", "TLS1.3")?;
     let rejects_tls13 = is_version("tls-max-version", "TLS1.2")?;
@@ -164,7 +173,12 @@ fn protocols(flags: &EtcdFlags) -> Result<TlsConfig, String> {
     if rejects_tls12 && !cipher_suites.is_empty() {
         return Err(flags.error_for("cipher-suites", "it has no effect on TLS 1.3; remove it"));
     }
-    Ok(TlsConfig { disables_tls12: rejects_tls12, disables_tls13: rejects_tls13, cipher_suites, ..TlsConfig::default() })
+    Ok(TlsConfig {
+        disables_tls12: rejects_tls12,
+        disables_tls13: rejects_tls13,
+        cipher_suites,
+        ..TlsConfig::default()
+    })
 }
 
 fn self_signed_years(flags: &EtcdFlags) -> Result<u16, String> {

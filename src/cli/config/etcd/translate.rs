@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use super::sources::EtcdFlags;
 use super::table::{DISCOVERY, EtcdFlagEffect};
 use super::tls;
-use super::url::{MAX_URLS, EtcdUrl};
+use super::url::{EtcdUrl, MAX_URLS};
 use crate::cli::config::layer::{SettingValue, SettingsLayer};
 use crate::cli::config::resolve::{ResolvedSettings, resolve_for_etcd};
 use crate::cli::config::table::{SETTINGS, SettingTag};
@@ -14,15 +14,18 @@ use crate::cli::quoting::quote;
 use crate::duration;
 use crate::server::preflight::PreflightCheck;
 use crate::server::{
-    StreamAddress, FlagNames, HistoryPolicy, InitialState, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES,
-    MemberSettings, MembershipPolicy, NetworkSettings, ListenerScheme, ListenerServices, ServerSettings,
+    FlagNames, HistoryPolicy, InitialState, ListenAddr, ListenerScheme, ListenerServices,
+    LogFormat, MAX_NODE_NAME_BYTES, MemberSettings, MembershipPolicy, NetworkSettings,
+    ServerSettings, StreamAddress,
 };
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// etcd's default for `--quota-backend-bytes`. If the flag is not set, this limits only the history, not the live keys.
+/// etcd's default for `--quota-backend-bytes`. If the flag is not set, this limits only the
+/// history, not the live keys.
 const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
-/// The `--initial-cluster` of etcd's sample config files. It means a single-member cluster, whatever the member's name.
+/// The `--initial-cluster` of etcd's sample config files. It means a single-member cluster,
+/// whatever the member's name.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 const STATE_FLAG: &str = "initial-cluster-state";
@@ -58,7 +61,8 @@ pub(crate) struct TranslatedFlags {
 
 struct FlagTranslator<'a> {
     flags: &'a EtcdFlags,
-    /// The settings that come from etcd's flags. `MOKV_*` variables may change only the other settings.
+    /// The settings that come from etcd's flags. `MOKV_*` variables may change only the other
+    /// settings.
     layer: SettingsLayer,
     network: NetworkSettings,
     ignored: Vec<String>,
@@ -66,19 +70,24 @@ struct FlagTranslator<'a> {
 }
 
 /// Translates `flags` into a server's settings. `env` supplies the `MOKV_*` variables.
-pub(super) fn translate(flags: &EtcdFlags, env: &[(OsString, OsString)]) -> Result<TranslatedFlags, String> {
+pub(super) fn translate(
+    flags: &EtcdFlags,
+    env: &[(OsString, OsString)],
+) -> Result<TranslatedFlags, String> {
     let network = NetworkSettings { tunnels_gossip: true, ..NetworkSettings::default() };
     let mut ignored = flags.unused.clone();
     let unenforced = flags.unenforced.clone();
     let without_effect = flags.iter().filter(|(flag, _)| flag.effect == EtcdFlagEffect::Ignored);
     ignored.extend(without_effect.map(|(_, given)| given.origin.clone()));
-    let mut translator = FlagTranslator { flags, layer: SettingsLayer::new(), network, ignored, unenforced };
+    let mut translator =
+        FlagTranslator { flags, layer: SettingsLayer::new(), network, ignored, unenforced };
 
     let name = flags.get("name").map_or("default", |given| &given.text);
     translator.layer.insert("node-name", SettingValue::new(node_name(name), flags.origin("name")));
 
     let shared_settings = SETTINGS.iter().filter(|setting| setting.has(SettingTag::Etcd));
-    for (setting, given) in shared_settings.filter_map(|row| Some((row.name, flags.get(row.name)?))) {
+    for (setting, given) in shared_settings.filter_map(|row| Some((row.name, flags.get(row.name)?)))
+    {
         match (setting, given.text.parse::<u64>()) {
             // etcd uses its default instead of these values.
             ("auth-token-ttl" | "max-txn-ops" | "max-request-bytes", Ok(0))
@@ -121,11 +130,14 @@ pub(super) fn translate(flags: &EtcdFlags, env: &[(OsString, OsString)]) -> Resu
     translator.translate_durations()?;
     let log_output = translator.translate_logging()?;
 
-    let variable = |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.clone());
+    let variable =
+        |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.clone());
     let ResolvedSettings { mut settings, warnings, .. } =
-        resolve_for_etcd(defaults, translator.layer, &variable).map_err(|error| error.to_string())?;
+        resolve_for_etcd(defaults, translator.layer, &variable)
+            .map_err(|error| error.to_string())?;
 
-    // The paths of self-signed certificates are relative to the data directory, which is only known now.
+    // The paths of self-signed certificates are relative to the data directory, which is only known
+    // now.
     let tls_configs = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
     for tls in tls_configs.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
         let own = [&mut tls.cert.path, &mut tls.key.path];
@@ -139,13 +151,15 @@ pub(super) fn translate(flags: &EtcdFlags, env: &[(OsString, OsString)]) -> Resu
 }
 
 impl FlagTranslator<'_> {
-    /// Rejects stray quotes in `wal-dir` and `log-outputs`. No setting validates these paths, and a wrong name would otherwise go unnoticed.
+    /// Rejects stray quotes in `wal-dir` and `log-outputs`. No setting validates these paths, and a
+    /// wrong name would otherwise go unnoticed.
     fn check_quotes(&self) -> Result<(), String> {
         let wal_dir = self.flags.get("wal-dir").map(|given| given.text.clone());
         let log = self.flags.list("log-outputs").into_iter().next();
         for (name, path) in [("wal-dir", wal_dir), ("log-outputs", log)] {
             if let Some(path) = path {
-                values::check_quotes(path.as_ref()).map_err(|problem| self.flags.error_for(name, problem))?;
+                values::check_quotes(path.as_ref())
+                    .map_err(|problem| self.flags.error_for(name, problem))?;
             }
         }
         Ok(())
@@ -156,12 +170,18 @@ impl FlagTranslator<'_> {
         self.layer.insert(setting, SettingValue::new(text.to_string(), self.flags.origin(flag)));
     }
 
-    /// Returns the listen addresses for the `urls` of the flag `name`. An address that appears with both `http` and `https` accepts either.
-    fn listeners(&self, name: &str, urls: &[EtcdUrl]) -> Result<Vec<(ListenAddr, ListenerScheme)>, String> {
+    /// Returns the listen addresses for the `urls` of the flag `name`. An address that appears with
+    /// both `http` and `https` accepts either.
+    fn listeners(
+        &self,
+        name: &str,
+        urls: &[EtcdUrl],
+    ) -> Result<Vec<(ListenAddr, ListenerScheme)>, String> {
         let mut listeners: Vec<(ListenAddr, ListenerScheme)> = Vec::new();
         for url in urls {
-            let addr =
-                ListenAddr::At(url.to_bind().map_err(|problem| self.flags.error_for(name, problem))?);
+            let addr = ListenAddr::At(
+                url.to_bind().map_err(|problem| self.flags.error_for(name, problem))?,
+            );
             let is_taken = self.network.clients.iter().any(|(other, _)| overlap(other, &addr));
             match listeners.iter_mut().find(|(other, _)| overlap(other, &addr)) {
                 None if !is_taken => listeners.push((addr, url.scheme())),
@@ -198,20 +218,26 @@ impl FlagTranslator<'_> {
 
         let advertised = EtcdUrl::list(flags, "advertise-client-urls")?;
         let urls = if advertised.is_empty() { &grpc } else { &advertised };
-        // The advertised address has no scheme, and clients use TLS if any gRPC listener does. So prefer a URL with that scheme.
+        // The advertised address has no scheme, and clients use TLS if any gRPC listener does. So
+        // prefer a URL with that scheme.
         let is_https = grpc.iter().any(|url| url.is_https);
         let best =
             EtcdUrl::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
         self.set("advertise-rpc-addr", "advertise-client-urls", best.to_dial());
         self.network.client_urls = with_first(best, urls);
 
-        let has_https = self.network.clients.iter().any(|(_, services)| services.scheme != ListenerScheme::Plaintext);
+        let has_https = self
+            .network
+            .clients
+            .iter()
+            .any(|(_, services)| services.scheme != ListenerScheme::Plaintext);
         let hosts = hosts([&grpc[..], &http, &metrics, &advertised].concat());
         self.network.client_tls = tls::CLIENT.tls(flags, has_https, hosts, &mut self.unenforced)?;
         Ok(())
     }
 
-    /// Sets the peer listeners, their TLS, this member's peer address and the seeds. Returns the names and peer URLs of the other members in `--initial-cluster`.
+    /// Sets the peer listeners, their TLS, this member's peer address and the seeds. Returns the
+    /// names and peer URLs of the other members in `--initial-cluster`.
     fn translate_peer_flags(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         const ADVERTISE: &str = "initial-advertise-peer-urls";
         let flags = self.flags;
@@ -242,11 +268,14 @@ impl FlagTranslator<'_> {
                 return Err(flags.error_for(ADVERTISE, problem));
             }
             (_, Some(url)) => (ADVERTISE, url.clone()),
-            (None, None) => ("listen-peer-urls", EtcdUrl::best(&listening).unwrap_or(&all[0]).clone()),
+            (None, None) => {
+                ("listen-peer-urls", EtcdUrl::best(&listening).unwrap_or(&all[0]).clone())
+            }
         };
 
         self.network.has_implied_peer_urls = advertised.is_empty() && listed.is_empty();
-        // Port 0 is not a valid peer address. For a single member, which no peer dials, the default port can stand in.
+        // Port 0 is not a valid peer address. For a single member, which no peer dials, the default
+        // port can stand in.
         let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
         self.set("bind-addr", flag, EtcdUrl { port, ..own.clone() }.to_peer_addr());
 
@@ -255,11 +284,13 @@ impl FlagTranslator<'_> {
         if !members.is_empty()
             && !listed.iter().any(|url| urls.is_some_and(|urls| urls.contains(url)))
         {
-            // The other members have reserved this member's entry under its URL in `--initial-cluster`, so advertise that URL too.
+            // The other members have reserved this member's entry under its URL in
+            // `--initial-cluster`, so advertise that URL too.
             self.network.peer_urls.extend(EtcdUrl::best(&listed).map(EtcdUrl::to_string));
         }
 
-        let seeds = members.iter().filter_map(|(_, urls)| EtcdUrl::best(urls)).map(EtcdUrl::to_peer_addr);
+        let seeds =
+            members.iter().filter_map(|(_, urls)| EtcdUrl::best(urls)).map(EtcdUrl::to_peer_addr);
         self.set("start-join-addrs", "initial-cluster", seeds.collect::<Vec<_>>().join(","));
         self.translate_bootstrap(members.len() + 1)?;
         let texts = |urls: &[EtcdUrl]| urls.iter().map(EtcdUrl::to_string).collect();
@@ -279,9 +310,13 @@ impl FlagTranslator<'_> {
         }
 
         self.network.peers = self.listeners(LISTEN, listening)?;
-        // With a certificate, `http` listeners accept TLS too: members that have already switched to https dial this one with TLS.
-        for (_, scheme) in
-            self.network.peers.iter_mut().filter(|listener| tls.is_some() && listener.1 != ListenerScheme::Tls)
+        // With a certificate, `http` listeners accept TLS too: members that have already switched
+        // to https dial this one with TLS.
+        for (_, scheme) in self
+            .network
+            .peers
+            .iter_mut()
+            .filter(|listener| tls.is_some() && listener.1 != ListenerScheme::Tls)
         {
             *scheme = ListenerScheme::Either;
         }
@@ -290,9 +325,11 @@ impl FlagTranslator<'_> {
     }
 
     fn translate_bootstrap(&mut self, members: usize) -> Result<(), String> {
-        // A cluster that was created by discovery has no `--initial-cluster`. Its members look like single members, but none may bootstrap a cluster alone.
-        let is_discovered =
-            self.flags.unsupported().any(|(flag, _)| DISCOVERY.split(' ').any(|discovery_flag| discovery_flag == flag.name));
+        // A cluster that was created by discovery has no `--initial-cluster`. Its members look like
+        // single members, but none may bootstrap a cluster alone.
+        let is_discovered = self.flags.unsupported().any(|(flag, _)| {
+            DISCOVERY.split(' ').any(|discovery_flag| discovery_flag == flag.name)
+        });
         let is_new = initial_state(self.flags)? != Some(InitialState::Existing) && !is_discovered;
         self.set("bootstrap", STATE_FLAG, is_new && members == 1);
         let expected = if is_new && members > 1 { members } else { 0 };
@@ -314,7 +351,8 @@ impl FlagTranslator<'_> {
             }
         }
 
-        // For these flags, etcd treats zero or a negative value as "off" rather than as "use the default".
+        // For these flags, etcd treats zero or a negative value as "off" rather than as "use the
+        // default".
         for name in ["grpc-keepalive-interval", "grpc-keepalive-timeout"] {
             let Some(given) = self.flags.get(name) else { continue };
             let is_negative = given.text.starts_with('-');
@@ -338,9 +376,8 @@ impl FlagTranslator<'_> {
             Some("console") => self.set("log-format", "log-format", LogFormat::Text),
             Some("json") => self.set("log-format", "log-format", LogFormat::Json),
             Some(text) => {
-                return Err(
-                    flags.error_for("log-format", format!("{} is not json or console", quote(text)))
-                );
+                return Err(flags
+                    .error_for("log-format", format!("{} is not json or console", quote(text))));
             }
             None => {}
         }
@@ -350,21 +387,27 @@ impl FlagTranslator<'_> {
         let origin = flags.origin("log-outputs");
         self.ignored.extend(outputs.map(|output| format!("{} in {origin}", quote(output))));
         // systemd passes stderr on to the journal.
-        Ok(first.filter(|destination| !matches!(&**destination, "default" | "stderr" | "systemd/journal")))
+        Ok(first.filter(|destination| {
+            !matches!(&**destination, "default" | "stderr" | "systemd/journal")
+        }))
     }
 }
 
-/// Parses `--initial-cluster-state`. If the flag is missing, returns `Omitted` without `--initial-cluster`, and `None` with it.
+/// Parses `--initial-cluster-state`. If the flag is missing, returns `Omitted` without
+/// `--initial-cluster`, and `None` with it.
 fn initial_state(flags: &EtcdFlags) -> Result<Option<InitialState>, String> {
     match flags.get(STATE_FLAG).map(|given| &*given.text) {
         None => Ok(initial_cluster(flags)?.is_empty().then_some(InitialState::Omitted)),
         Some("new") => Ok(Some(InitialState::New)),
         Some("existing") => Ok(Some(InitialState::Existing)),
-        Some(text) => Err(flags.error_for(STATE_FLAG, format!("{} is not new or existing", quote(text)))),
+        Some(text) => {
+            Err(flags.error_for(STATE_FLAG, format!("{} is not new or existing", quote(text))))
+        }
     }
 }
 
-/// Returns a duration flag in milliseconds, or `None` if it is missing or zero. A plain number is read in `unit`.
+/// Returns a duration flag in milliseconds, or `None` if it is missing or zero. A plain number is
+/// read in `unit`.
 fn milliseconds(flags: &EtcdFlags, name: &str, unit: &str) -> Result<Option<u64>, String> {
     let Some(SettingValue { text, .. }) = flags.get(name) else { return Ok(None) };
     if text.trim_end_matches(char::is_alphabetic) == "0"
@@ -383,8 +426,8 @@ fn given_quota(flags: &EtcdFlags) -> Result<Option<usize>, String> {
     const QUOTA: &str = "quota-backend-bytes";
     let Some(SettingValue { text, .. }) = flags.get(QUOTA) else { return Ok(None) };
     let magnitude = text.strip_prefix('-');
-    let bytes =
-        values::size(magnitude.unwrap_or(text)).map_err(|problem| flags.error_for(QUOTA, problem))?;
+    let bytes = values::size(magnitude.unwrap_or(text))
+        .map_err(|problem| flags.error_for(QUOTA, problem))?;
     Ok((bytes > 0 && magnitude.is_none()).then_some(bytes))
 }
 
@@ -394,7 +437,8 @@ fn retention(flags: &EtcdFlags) -> Result<HistoryPolicy, String> {
     let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
         (None | Some("periodic"), _) => (milliseconds(flags, RETENTION, "h")?, None),
         (Some("revision"), Some(Ok(revisions @ 1..))) => (None, Some(revisions)),
-        // In revision mode, etcd parses a duration and uses its nanoseconds as the number of revisions.
+        // In revision mode, etcd parses a duration and uses its nanoseconds as the number of
+        // revisions.
         (Some("revision"), _) => {
             (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
         }
@@ -447,9 +491,11 @@ fn may_be_same(a: &EtcdUrl, b: &EtcdUrl) -> bool {
     !a.is_unix && !b.is_unix && a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
 }
 
-/// Returns whether two listeners would receive the same connections. This must be checked here: the sockets allow port sharing, so binding both would succeed.
+/// Returns whether two listeners would receive the same connections. This must be checked here: the
+/// sockets allow port sharing, so binding both would succeed.
 fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
-    let (ListenAddr::At(StreamAddress::Ip(a)), ListenAddr::At(StreamAddress::Ip(b))) = (a, b) else {
+    let (ListenAddr::At(StreamAddress::Ip(a)), ListenAddr::At(StreamAddress::Ip(b))) = (a, b)
+    else {
         return a == b;
     };
     let share_an_address = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
@@ -458,7 +504,11 @@ fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
 
 /// Returns `urls` as text, with `first` at the front.
 fn with_first(first: &EtcdUrl, urls: &[EtcdUrl]) -> Vec<String> {
-    [first].into_iter().chain(urls.iter().filter(|url| *url != first)).map(EtcdUrl::to_string).collect()
+    [first]
+        .into_iter()
+        .chain(urls.iter().filter(|url| *url != first))
+        .map(EtcdUrl::to_string)
+        .collect()
 }
 
 fn hosts(urls: Vec<EtcdUrl>) -> Vec<String> {
@@ -468,7 +518,8 @@ fn hosts(urls: Vec<EtcdUrl>) -> Vec<String> {
     hosts.into_iter().collect()
 }
 
-/// Converts an etcd member name into a valid node name. A name that must be changed gets a checksum suffix, so that different names stay different.
+/// Converts an etcd member name into a valid node name. A name that must be changed gets a checksum
+/// suffix, so that different names stay different.
 fn node_name(name: &str) -> String {
     let valid = name.replace(|c: char| c.is_whitespace() || c.is_control(), "-");
     if valid == name && name.len() <= MAX_NODE_NAME_BYTES {

@@ -1,11 +1,12 @@
-//! Parses the URLs in etcd's flags. etcd accepts lists of URLs where mökv needs a single address, so this module also picks the best one.
+//! Parses the URLs in etcd's flags. etcd accepts lists of URLs where mökv needs a single address,
+//! so this module also picks the best one.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::sources::EtcdFlags;
 use crate::cli::quoting::quote;
-use crate::server::{StreamAddress, ListenerScheme};
+use crate::server::{ListenerScheme, StreamAddress};
 
 /// The maximum number of URLs in one flag.
 pub(super) const MAX_URLS: usize = 128;
@@ -55,23 +56,33 @@ impl EtcdUrl {
         if texts.len() > MAX_URLS {
             return Err(flags.error_for(name, format!("give at most {MAX_URLS} URLs")));
         }
-        texts.iter().map(|text| EtcdUrl::parse(text).map_err(|problem| flags.error_for(name, problem))).collect()
+        texts
+            .iter()
+            .map(|text| EtcdUrl::parse(text).map_err(|problem| flags.error_for(name, problem)))
+            .collect()
     }
 
     /// Returns the URLs of a flag, or else etcd's default with this port.
-    pub(super) fn list_or(flags: &EtcdFlags, name: &str, port: u16) -> Result<Vec<EtcdUrl>, String> {
+    pub(super) fn list_or(
+        flags: &EtcdFlags,
+        name: &str,
+        port: u16,
+    ) -> Result<Vec<EtcdUrl>, String> {
         let urls = EtcdUrl::list(flags, name)?;
-        let default = EtcdUrl { is_https: false, is_unix: false, host: "localhost".to_owned(), port };
+        let default =
+            EtcdUrl { is_https: false, is_unix: false, host: "localhost".to_owned(), port };
         Ok(if urls.is_empty() { vec![default] } else { urls })
     }
 
-    /// Returns the first URL that other machines can reach. Falls back to a loopback URL, and then to a Unix socket.
+    /// Returns the first URL that other machines can reach. Falls back to a loopback URL, and then
+    /// to a Unix socket.
     pub(super) fn best<'a>(urls: impl IntoIterator<Item = &'a EtcdUrl>) -> Option<&'a EtcdUrl> {
         urls.into_iter()
             .min_by_key(|url| (url.is_unix, url.ip().is_some_and(|ip| ip.is_loopback())))
     }
 
-    /// Returns the host's IP address, or `None` if that needs a DNS lookup. As in Go, `localhost` means 127.0.0.1.
+    /// Returns the host's IP address, or `None` if that needs a DNS lookup. As in Go, `localhost`
+    /// means 127.0.0.1.
     pub(super) fn ip(&self) -> Option<IpAddr> {
         let is_localhost = self.host.eq_ignore_ascii_case("localhost");
         let ip =
@@ -103,7 +114,8 @@ impl EtcdUrl {
         }
     }
 
-    /// Returns the URL as a peer's `host:port`. `localhost` becomes 127.0.0.1, because it may resolve to two addresses and a peer must have exactly one.
+    /// Returns the URL as a peer's `host:port`. `localhost` becomes 127.0.0.1, because it may
+    /// resolve to two addresses and a peer must have exactly one.
     pub(super) fn to_peer_addr(&self) -> String {
         let host = self.ip().map_or_else(|| self.host.clone(), |ip| ip.to_string());
         EtcdUrl { host, ..self.clone() }.to_dial()

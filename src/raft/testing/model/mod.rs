@@ -19,15 +19,23 @@
 //! ```
 //!
 //! # Bounds and omissions
-//! `ExplorationBound` limits the actions that could repeat forever. Deliveries need no limit: the network is the set of all messages ever sent, and each may be delivered at any time, repeatedly, or never. This covers loss, delay, reordering and duplication without a separate state for each.
+//! `ExplorationBound` limits the actions that could repeat forever. Deliveries need no limit: the
+//! network is the set of all messages ever sent, and each may be delivered at any time, repeatedly,
+//! or never. This covers loss, delay, reordering and duplication without a separate state for each.
 //!
-//! Time is omitted: the clocks never advance, and any timeout may fire in any state (see `server`). States that differ only in times are equal, which is sound because safety must not depend on time. This has four consequences:
+//! Time is omitted: the clocks never advance, and any timeout may fire in any state (see `server`).
+//! States that differ only in times are equal, which is sound because safety must not depend on
+//! time. This has four consequences:
 //! - Pre-votes always succeed. They only restrict campaigns, so more states are explored.
-//! - Leader stickiness applies only on the leader itself. A follower that ignores a vote request is equivalent to a lost request, which is explored anyway.
-//! - A message is dropped once its receiver's durable term is newer. Its only effect would be a [`RaftMessage::NewerTerm`] in reply, and that case is explored while the new term is not yet durable.
+//! - Leader stickiness applies only on the leader itself. A follower that ignores a vote request is
+//!   equivalent to a lost request, which is explored anyway.
+//! - A message is dropped once its receiver's durable term is newer. Its only effect would be a
+//!   [`RaftMessage::NewerTerm`] in reply, and that case is explored while the new term is not yet
+//!   durable.
 //! - Nothing is retransmitted after a timeout, because the original message can still be delivered.
 //!
-//! Reads, snapshots and requested leadership transfers are covered by the random histories instead. A stalled disk needs no action of its own: it is a write that has not finished yet.
+//! Reads, snapshots and requested leadership transfers are covered by the random histories instead.
+//! A stalled disk needs no action of its own: it is a write that has not finished yet.
 
 mod properties;
 pub mod scenarios;
@@ -41,7 +49,7 @@ use stateright::{Model, Property};
 use self::server::{Envelope, NOW_MS, Server};
 use self::state::ModelState;
 use super::cluster::batch;
-use crate::raft::{RaftMessage, Raft};
+use crate::raft::{Raft, RaftMessage};
 use crate::types::{Configuration, NodeId};
 
 /// The limits of the exploration. Actions beyond them are not taken.
@@ -61,7 +69,8 @@ struct ExplorationBound {
     lost_contacts: u8,
     /// The maximum number of heartbeat intervals that pass.
     heartbeats: u8,
-    /// The maximum number of writes in flight on one server. At the limit, the server takes no other input.
+    /// The maximum number of writes in flight on one server. At the limit, the server takes no
+    /// other input.
     writes: usize,
 }
 
@@ -184,7 +193,8 @@ impl RaftModel {
             if state.action_counts.commands < self.bound.commands {
                 actions.push(Action::Propose(id));
             }
-            if state.action_counts.changes < self.bound.changes && !server.raft.has_pending_change() {
+            if state.action_counts.changes < self.bound.changes && !server.raft.has_pending_change()
+            {
                 actions.push(Action::Change(id));
             }
         } else if self.may_campaign(server, state) {

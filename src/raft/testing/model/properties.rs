@@ -1,4 +1,5 @@
-//! Defines the properties for model checking: safety properties that must hold in every state (§5.2, figure 3), and coverage properties that some state must reach.
+//! Defines the properties for model checking: safety properties that must hold in every state
+//! (§5.2, figure 3), and coverage properties that some state must reach.
 
 use stateright::Property;
 
@@ -23,9 +24,9 @@ pub(super) fn always() -> Vec<Property<RaftModel>> {
         Property::always("leader completeness", |_, state: &ModelState| {
             state.each_server().filter(|server| server.is_leader()).all(|leader| {
                 let earlier = state.history.committed.iter().filter(|(_, by)| **by < leader.term());
-                earlier
-                    .into_iter()
-                    .all(|(&(index, term), _)| leader.raft.log.contains(LogPosition { index, term }))
+                earlier.into_iter().all(|(&(index, term), _)| {
+                    leader.raft.log.contains(LogPosition { index, term })
+                })
             })
         }),
         Property::always("state machine safety", |_, state: &ModelState| {
@@ -53,7 +54,9 @@ pub(super) fn always() -> Vec<Property<RaftModel>> {
                 !server.is_leader() || server.log().iter().filter(is_pending).count() <= 1
             })
         }),
-        Property::always("no server stops itself", |_, state: &ModelState| state.panicked.is_none()),
+        Property::always("no server stops itself", |_, state: &ModelState| {
+            state.panicked.is_none()
+        }),
     ]
 }
 

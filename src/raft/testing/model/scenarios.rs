@@ -1,4 +1,5 @@
-//! Defines the scenarios for model checking: each has an initial state and a bound on its actions. `sim/tests/searches.rs` lists and runs them.
+//! Defines the scenarios for model checking: each has an initial state and a bound on its actions.
+//! `sim/tests/searches.rs` lists and runs them.
 //!
 //! The tests that are not ignored visit about 156,000 states, up to 37 steps from the initial
 //! state. Each test prints its numbers.
@@ -41,7 +42,8 @@ pub fn in_two_terms_two_campaign() {
 
 pub fn a_leader_with_a_command_is_followed_by_another_leader() {
     let bound = ExplorationBound { terms: 2, campaigns: 1, commands: 1, ..DELIVERIES_ONLY };
-    let must_reach = vec![last_term_has_leader(), commands_are_committed(), earlier_term_is_committed()];
+    let must_reach =
+        vec![last_term_has_leader(), commands_are_committed(), earlier_term_is_committed()];
     explore(replicated(), bound, &[], must_reach);
 }
 
@@ -51,7 +53,8 @@ pub fn commands_overtake_the_disk_of_their_leader() {
 }
 
 pub fn a_command_is_applied_ahead_of_a_disk_and_all_may_crash() {
-    let bound = ExplorationBound { terms: 1, commands: 1, crashes: 3, writes: 2, ..DELIVERIES_ONLY };
+    let bound =
+        ExplorationBound { terms: 1, commands: 1, crashes: 3, writes: 2, ..DELIVERIES_ONLY };
     explore(
         with_slow_followers(),
         bound,
@@ -81,7 +84,14 @@ pub fn the_leader_is_removed() {
 }
 
 pub fn any_one_crashes_while_a_second_leader_follows_the_first() {
-    let bound = ExplorationBound { terms: 2, campaigns: 1, commands: 1, crashes: 1, writes: 2, ..DELIVERIES_ONLY };
+    let bound = ExplorationBound {
+        terms: 2,
+        campaigns: 1,
+        commands: 1,
+        crashes: 1,
+        writes: 2,
+        ..DELIVERIES_ONLY
+    };
     let must_reach = vec![
         last_term_has_leader(),
         commands_are_committed(),
@@ -104,8 +114,14 @@ pub fn a_follower_is_removed_while_leaders_change_and_one_crashes() {
     explore(replicated(), bound, &[1, 2], vec![last_term_has_leader(), change_completes()]);
 }
 
-/// Explores all states within `bound`, and panics with the shortest path to any violation. `target` lists the voters after a configuration change.
-fn explore(start: ModelState, bound: ExplorationBound, target: &[u64], must_reach: Vec<Property<RaftModel>>) {
+/// Explores all states within `bound`, and panics with the shortest path to any violation. `target`
+/// lists the voters after a configuration change.
+fn explore(
+    start: ModelState,
+    bound: ExplorationBound,
+    target: &[u64],
+    must_reach: Vec<Property<RaftModel>>,
+) {
     let model = RaftModel { bound, start, target: configuration(target, &[]), must_reach };
     let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     eprintln!(
@@ -150,7 +166,8 @@ fn replicated() -> ModelState {
     state
 }
 
-/// Returns a fully replicated cluster whose leader considers its followers slow. The leader then sends them the commit index without waiting for their acknowledgements.
+/// Returns a fully replicated cluster whose leader considers its followers slow. The leader then
+/// sends them the commit index without waiting for their acknowledgements.
 fn with_slow_followers() -> ModelState {
     let mut state = replicated();
     state.act(NodeId(1), Server::expect_slow_followers);

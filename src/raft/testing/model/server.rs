@@ -1,6 +1,8 @@
 //! One server of the model: the real [`Raft`], its disk, and the writes in flight.
 //!
-//! The clock always shows [`NOW_MS`]. Raft only compares stored times with the clock, so to fire a timeout the model changes the stored time, such as a deadline or the last contact with a peer. Thus states never differ only in their times, and any timeout may fire in any state.
+//! The clock always shows [`NOW_MS`]. Raft only compares stored times with the clock, so to fire a
+//! timeout the model changes the stored time, such as a deadline or the last contact with a peer.
+//! Thus states never differ only in their times, and any timeout may fire in any state.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::raft::testing::cluster::default_config;
 use crate::raft::testing::disk::Disk;
-use crate::raft::{ApplyLimit, Config, RaftMessage, Raft, Ready, RaftRole};
+use crate::raft::{ApplyLimit, Config, Raft, RaftMessage, RaftRole, Ready};
 use crate::types::{Configuration, Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 /// The constant time of every clock.
@@ -53,7 +55,8 @@ impl Server {
         Server::start(id, disk)
     }
 
-    /// Restarts the server and loses its unfinished writes. If `torn`, the entries of the oldest write reach the disk, but its term and vote do not.
+    /// Restarts the server and loses its unfinished writes. If `torn`, the entries of the oldest
+    /// write reach the disk, but its term and vote do not.
     pub(super) fn crash(&self, torn: bool) -> Server {
         let mut disk = self.disk.clone();
         if let (true, Some(ready)) = (torn, self.writing.front()) {
@@ -64,7 +67,8 @@ impl Server {
 
     /// Calls `act` and returns the messages that result.
     pub(super) fn act(&mut self, act: impl FnOnce(&mut Raft)) -> Vec<Envelope> {
-        // Disable leader stickiness. A follower that ignores a vote request is equivalent to one that never receives it, and the model explores that case anyway.
+        // Disable leader stickiness. A follower that ignores a vote request is equivalent to one
+        // that never receives it, and the model explores that case anyway.
         self.raft.leader_contact_ms = LONG_AGO_MS;
         act(&mut self.raft);
         self.raft.config.timing = default_config().timing;
@@ -78,7 +82,8 @@ impl Server {
         self.disk.store_entries(&ready.entries);
         self.raft.persisted(ready.number, NOW_MS);
         let mut sent = self.envelopes(ready.send_after_persist);
-        // A Ready with nothing to write was queued only to wait for the write that has just finished.
+        // A Ready with nothing to write was queued only to wait for the write that has just
+        // finished.
         while let Some(next) = self.writing.pop_front_if(|next| !next.must_sync()) {
             sent.extend(self.envelopes(next.send_after_persist));
         }
@@ -128,7 +133,8 @@ impl Server {
         })
     }
 
-    /// Makes a leader consider its followers slow, so that it sends them the commit index before they acknowledge the entries.
+    /// Makes a leader consider its followers slow, so that it sends them the commit index before
+    /// they acknowledge the entries.
     pub(super) fn expect_slow_followers(&mut self) -> Vec<Envelope> {
         self.act(|raft| {
             if let RaftRole::Leader(leader) = &mut raft.role {

@@ -1,4 +1,5 @@
-//! Defines one state of the model checker: the servers, the network, and the history that the properties need.
+//! Defines one state of the model checker: the servers, the network, and the history that the
+//! properties need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,7 +15,8 @@ use crate::types::{Index, NodeId, Term};
 pub(super) struct ModelState {
     /// Each server with its fingerprint.
     pub(super) servers: BTreeMap<NodeId, (u64, Arc<Server>)>,
-    /// All messages ever sent, by hash, except those whose term is older than their receiver's durable term. Each may be delivered at any time, repeatedly, or never.
+    /// All messages ever sent, by hash, except those whose term is older than their receiver's
+    /// durable term. Each may be delivered at any time, repeatedly, or never.
     pub(super) network: Arc<BTreeMap<u64, Arc<Envelope>>>,
     pub(super) history: Arc<History>,
     pub(super) action_counts: ActionCounts,

@@ -1,4 +1,5 @@
-//! Defines the interface between the membership code and the rest of the replica: the state that it may access, and the effects that it may request.
+//! Defines the interface between the membership code and the rest of the replica: the state that it
+//! may access, and the effects that it may request.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +13,10 @@ use crate::replica::context::LeadershipView;
 use crate::replica::log::LogRequest;
 use crate::replica::output::ReplicaOutput;
 use crate::replica::peers::PeerTable;
-use crate::types::{ClusterId, Configuration, StoreFormat, NodeId};
+use crate::types::{ClusterId, Configuration, NodeId, StoreFormat};
 
-/// The components of the replica that one call of `ClusterMembership` borrows, and the values that it needs from the other components.
+/// The components of the replica that one call of `ClusterMembership` borrows, and the values that
+/// it needs from the other components.
 #[derive(Debug)]
 pub(crate) struct MembershipContext<'a, R> {
     pub(crate) config: &'a ReplicaConfig,
@@ -33,7 +35,8 @@ pub(crate) struct MembershipContext<'a, R> {
     pub(crate) has_access_control: bool,
     /// The highest store format that the log may already contain an upgrade to.
     pub(crate) reachable_format: StoreFormat,
-    /// The server may propose a configuration: it has replayed the log that it started with, and is not waiting for an upgrade of its store.
+    /// The server may propose a configuration: it has replayed the log that it started with, and is
+    /// not waiting for an upgrade of its store.
     pub(crate) may_propose: bool,
     /// The server has caught up with some leader since its start.
     pub(crate) has_caught_up: bool,
@@ -42,7 +45,8 @@ pub(crate) struct MembershipContext<'a, R> {
     /// For some time, the server has had no leader and has not reached a majority of the voters.
     pub(crate) lacks_majority: bool,
     pub(crate) now_ms: u64,
-    /// The effects that this call has requested. The replica executes them after the call, in order.
+    /// The effects that this call has requested. The replica executes them after the call, in
+    /// order.
     pub(crate) effects: Vec<MembershipEffect>,
 }
 
@@ -51,7 +55,8 @@ pub(crate) struct MembershipContext<'a, R> {
 pub(crate) enum MembershipEffect {
     /// Persist the Paxos acceptor state, or the id of the cluster that this server enters.
     Store(Box<LogRequest>),
-    /// Queue client requests instead of rejecting them, because a cluster is about to be bootstrapped.
+    /// Queue client requests instead of rejecting them, because a cluster is about to be
+    /// bootstrapped.
     HoldRequests,
     /// Fail the queued client requests, because this server is stopping.
     FailRequests,
@@ -69,15 +74,19 @@ impl<R> MembershipContext<'_, R> {
         self.leadership.is_local()
     }
 
-    /// Returns whether this server has copied enough from the cluster that its quarantined files can be deleted.
+    /// Returns whether this server has copied enough from the cluster that its quarantined files
+    /// can be deleted.
     ///
-    /// It must have caught up and be a voter: a learner's data counts for no quorum, so the cluster may still need those files. A non-voter only has to catch up, because it never becomes a voter, and could not be used for a forced recovery while it is healing.
+    /// It must have caught up and be a voter: a learner's data counts for no quorum, so the cluster
+    /// may still need those files. A non-voter only has to catch up, because it never becomes a
+    /// voter, and could not be used for a forced recovery while it is healing.
     pub(super) fn has_finished_copying(&self) -> bool {
         let is_non_voter = self.peers.is_non_voter(self.id(), self.applied);
         self.has_caught_up && (self.applied.voters.contains(&self.id()) || is_non_voter)
     }
 
-    /// Returns the inputs for decisions on membership changes, or `None` if this server has no cluster.
+    /// Returns the inputs for decisions on membership changes, or `None` if this server has no
+    /// cluster.
     pub(super) fn view<'a>(
         &'a self,
         status: &'a raft::RaftStatus<'_>,
@@ -120,7 +129,8 @@ impl<R> MembershipContext<'_, R> {
         }
     }
 
-    /// Proposes a membership change. Raft rejects it while another change is pending, and until the first entry of the term is committed, so the caller must retry.
+    /// Proposes a membership change. Raft rejects it while another change is pending, and until the
+    /// first entry of the term is committed, so the caller must retry.
     pub(super) fn propose(&mut self, MembershipProposal { target, reason }: MembershipProposal) {
         if self.may_propose && self.raft.propose_configuration(target.clone()).is_ok() {
             self.output.event(ReplicaEvent::MemberChangeProposed { target, reason });

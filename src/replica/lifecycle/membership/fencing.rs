@@ -1,4 +1,5 @@
-//! Fences the members of a cluster that a forced recovery has replaced, so that the old cluster cannot keep serving beside the new one.
+//! Fences the members of a cluster that a forced recovery has replaced, so that the old cluster
+//! cannot keep serving beside the new one.
 //!
 //! ```text
 //!   former member                                the recovered member, at its old address
@@ -7,23 +8,30 @@
 //!   stops, and keeps its files                   reports a dialer that does not stop
 //! ```
 //!
-//! Only a dial to that address gets the rejection, so a forced recovery on a copy elsewhere stops no member. A restore records no predecessor, and so fences nothing. Members also poll their seeds, and stop if a seed belongs to a cluster that [`fences`] them. No other cluster stops a member.
+//! Only a dial to that address gets the rejection, so a forced recovery on a copy elsewhere stops
+//! no member. A restore records no predecessor, and so fences nothing. Members also poll their
+//! seeds, and stop if a seed belongs to a cluster that [`fences`] them. No other cluster stops a
+//! member.
 //!
-//! Former members often return together, and could elect a leader before any of them is fenced. So after its start, a server takes no part in elections until it has dialed each member once, or an election timeout has passed.
+//! Former members often return together, and could elect a leader before any of them is fenced. So
+//! after its start, a server takes no part in elections until it has dialed each member once, or an
+//! election timeout has passed.
 
 use std::collections::BTreeSet;
 
 use super::join::lost_cluster::is_blank;
 use crate::raft::{LogPosition, Raft};
 use crate::types::{
-    ClusterId, ForeignDial, Index, NodeId, PredecessorLog, MemberList, ServerDescription, DiscoveryReply, SuccessorCluster,
-    Term,
+    ClusterId, DiscoveryReply, ForeignDial, Index, MemberList, NodeId, PredecessorLog,
+    ServerDescription, SuccessorCluster, Term,
 };
 
-/// The minimum time allowed for the first dial of a non-voter, including TLS. A forced recovery may have run on it, and it may be on another continent.
+/// The minimum time allowed for the first dial of a non-voter, including TLS. A forced recovery may
+/// have run on it, and it may be on another continent.
 const STANDBY_DIAL_MS: u64 = 1_200;
 
-/// Tracks whether a forced recovery has replaced this server's cluster, and keeps the server out of elections until it has checked that with each member.
+/// Tracks whether a forced recovery has replaced this server's cluster, and keeps the server out of
+/// elections until it has checked that with each member.
 #[derive(Debug, Default)]
 pub(crate) struct FencingState {
     /// The members whose first dial has neither succeeded nor failed yet.
@@ -34,7 +42,8 @@ pub(crate) struct FencingState {
 }
 
 impl FencingState {
-    /// Creates the state for the server `id` at its start, and keeps Raft out of elections until the other members have been dialed.
+    /// Creates the state for the server `id` at its start, and keeps Raft out of elections until
+    /// the other members have been dialed.
     pub(crate) fn new(id: NodeId, raft: &mut Raft) -> FencingState {
         let mut undialed = BTreeSet::from_iter(raft.configuration().members.keys().copied());
         undialed.remove(&id);
@@ -44,16 +53,21 @@ impl FencingState {
         FencingState { undialed, ..FencingState::default() }
     }
 
-    /// At the first tick, sets the deadline after which Raft takes part in elections even if some dials have not ended. The dials begin only at that tick, which may be long after the start.
+    /// At the first tick, sets the deadline after which Raft takes part in elections even if some
+    /// dials have not ended. The dials begin only at that tick, which may be long after the start.
     pub(crate) fn tick(&mut self, raft: &mut Raft, now_ms: u64) {
         if !std::mem::replace(&mut self.is_dialing, true) && !self.undialed.is_empty() {
-            let has_standby = self.undialed.iter().any(|id| raft.configuration().member_list.awaits_promotion(*id));
+            let has_standby = self
+                .undialed
+                .iter()
+                .any(|id| raft.configuration().member_list.awaits_promotion(*id));
             let min_wait_ms = if has_standby { STANDBY_DIAL_MS } else { 0 };
             raft.abstain_until(now_ms + raft.timing().election_ms().max(min_wait_ms));
         }
     }
 
-    /// Records that a dial of `peer` has ended without fencing this server. After the last such dial, Raft may take part in elections.
+    /// Records that a dial of `peer` has ended without fencing this server. After the last such
+    /// dial, Raft may take part in elections.
     pub(crate) fn record_dial(&mut self, peer: NodeId, raft: &mut Raft) {
         if self.undialed.remove(&peer) && self.undialed.is_empty() {
             raft.abstain_until(0);
@@ -72,15 +86,24 @@ impl FencingState {
     }
 }
 
-/// Returns the record of the forced recovery, if `dial` is addressed to the old cluster id and node id of the member that this cluster was recovered from.
-pub(crate) fn predecessor_for(dial: &ForeignDial, member_list: &MemberList) -> Option<PredecessorLog> {
-    let is_wanted = |predecessor: &PredecessorLog| (predecessor.cluster, predecessor.node) == (dial.cluster.0, dial.to.0);
+/// Returns the record of the forced recovery, if `dial` is addressed to the old cluster id and node
+/// id of the member that this cluster was recovered from.
+pub(crate) fn predecessor_for(
+    dial: &ForeignDial,
+    member_list: &MemberList,
+) -> Option<PredecessorLog> {
+    let is_wanted = |predecessor: &PredecessorLog| {
+        (predecessor.cluster, predecessor.node) == (dial.cluster.0, dial.to.0)
+    };
     member_list.predecessors.iter().copied().find(is_wanted)
 }
 
-/// Returns whether a member of `cluster` must stop, because the server `other` belongs to a cluster that has replaced it.
+/// Returns whether a member of `cluster` must stop, because the server `other` belongs to a cluster
+/// that has replaced it.
 ///
-/// `other` must be at the address of a current member. An operator may force a removed member just to read its data, and that member's address may have been reserved again; this must not stop the cluster.
+/// `other` must be at the address of a current member. An operator may force a removed member just
+/// to read its data, and that member's address may have been reserved again; this must not stop the
+/// cluster.
 pub(crate) fn fences(other: &ServerDescription, cluster: ClusterId, raft: &Raft) -> bool {
     other.as_member().is_some_and(|member| member.replaces.contains(&cluster))
         && raft.configuration().has_member_at(&other.peer_addr)
@@ -92,7 +115,9 @@ pub(super) fn fencing_message_from_reply(
     raft: &Raft,
 ) -> String {
     match from.cluster().zip(*forced_from) {
-        Some((cluster, predecessor)) => fencing_message(SuccessorCluster { cluster, predecessor }, raft),
+        Some((cluster, predecessor)) => {
+            fencing_message(SuccessorCluster { cluster, predecessor }, raft)
+        }
         None => format!(
             "{:?} at {:?} belongs to a cluster that was forced from this member's. If this member has later \
              writes, which that cluster lacks, `mokv snapshot save FILE --data-dir DIR` saves them",
@@ -101,15 +126,21 @@ pub(super) fn fencing_message_from_reply(
     }
 }
 
-/// Returns the message for the operator when this member is fenced. It states whether the member has writes that the new cluster lacks.
-pub(crate) fn fencing_message(SuccessorCluster { cluster, predecessor }: SuccessorCluster, raft: &Raft) -> String {
+/// Returns the message for the operator when this member is fenced. It states whether the member
+/// has writes that the new cluster lacks.
+pub(crate) fn fencing_message(
+    SuccessorCluster { cluster, predecessor }: SuccessorCluster,
+    raft: &Raft,
+) -> String {
     let PredecessorLog { node, index, term, revision, .. } = predecessor;
     let forced = match raft.configuration().members.get(&NodeId(node)) {
         Some(member) => format!("{} at {}", member.name, member.peer_addr),
         None => NodeId(node).to_string(),
     };
     let last = raft.summary().last;
-    let writes = match raft.has_commands_after(LogPosition { index: Index(index), term: Term(term) }) {
+    let writes = match raft
+        .has_commands_after(LogPosition { index: Index(index), term: Term(term) })
+    {
         true => format!(
             "This member has later writes, which the new cluster lacks: its log ends at entry {} of term {}, \
              and the forced one ended at entry {index} of term {term}. \
@@ -130,7 +161,8 @@ mod tests {
     use crate::raft::{self, RaftMessage, RoleName};
     use crate::replica::lifecycle::membership::testing::member;
     use crate::types::{
-        Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind, ClusterMember, MemberEntry,
+        ClusterMember, Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind,
+        MemberEntry,
     };
 
     const A: NodeId = NodeId(1);
@@ -138,19 +170,32 @@ mod tests {
     const C: NodeId = NodeId(3);
     const FORCED: PredecessorLog =
         PredecessorLog { cluster: 7, node: C.0, index: 2, term: 2, revision: 5 };
-    const SUCCESSOR: SuccessorCluster = SuccessorCluster { cluster: ClusterId(8), predecessor: FORCED };
+    const SUCCESSOR: SuccessorCluster =
+        SuccessorCluster { cluster: ClusterId(8), predecessor: FORCED };
 
-    /// Starts voter A of three. After its first entry, its log has entries of the given kinds and terms.
+    /// Starts voter A of three. After its first entry, its log has entries of the given kinds and
+    /// terms.
     fn start(log: &[(EntryKind, u64)]) -> (FencingState, Raft) {
         let member = |id: NodeId| {
             let name = format!("n{}", id.0);
-            (id, ClusterMember { peer_addr: format!("{name}:1"), rpc_addr: format!("{name}:2"), name })
+            (
+                id,
+                ClusterMember {
+                    peer_addr: format!("{name}:1"),
+                    rpc_addr: format!("{name}:2"),
+                    name,
+                },
+            )
         };
         let voters = [A, B, C].into();
         let members = [A, B, C].map(member).into();
         let mut configuration = Configuration { voters, members, ..Configuration::default() };
         let peer_urls = vec!["http://reserved:1".to_owned()];
-        configuration.member_list.entries.push(MemberEntry { id: 9, peer_urls, ..MemberEntry::default() });
+        configuration.member_list.entries.push(MemberEntry {
+            id: 9,
+            peer_urls,
+            ..MemberEntry::default()
+        });
         let mut entries = vec![configuration.to_entry().seal(Index(1), Term(1))];
         for (index, (kind, term)) in (2..).zip(log) {
             entries.push(EntryBuilder::new(*kind, 0).seal(Index(index), Term(*term)));
@@ -160,7 +205,8 @@ mod tests {
 
     fn start_with(entries: Vec<Entry>) -> (FencingState, Raft) {
         let config = raft::Config::lan(A, 1);
-        let mut raft = Raft::new(config, raft::RecoveredRaftState { entries, ..Default::default() }, 0);
+        let mut raft =
+            Raft::new(config, raft::RecoveredRaftState { entries, ..Default::default() }, 0);
         while let Some(ready) = raft.ready() {
             raft.persisted(ready.number, 0);
         }
@@ -209,13 +255,13 @@ mod tests {
                 [B, C].into_iter().for_each(|peer| fencing.record_dial(peer, &mut raft));
             }
             raft.step(B, RaftMessage::PreVote { term, last }, 1).expect("it is valid");
-            raft.step(B, RaftMessage::Vote { term, last, transfer: false }, 1).expect("it is valid");
+            raft.step(B, RaftMessage::Vote { term, last, transfer: false }, 1)
+                .expect("it is valid");
             let ready = raft.ready().expect("it replies");
             let replies = ready.send_now.iter().chain(&ready.send_after_persist);
             let grants = replies.map(|(_, reply)| match reply {
-                RaftMessage::PreVoteReply { granted, .. } | RaftMessage::VoteReply { granted, .. } => {
-                    *granted
-                }
+                RaftMessage::PreVoteReply { granted, .. }
+                | RaftMessage::VoteReply { granted, .. } => *granted,
                 other => panic!("{other:?} is no reply"),
             });
             assert_eq!(Vec::from_iter(grants), [has_dialed; 2]);

@@ -1,19 +1,24 @@
-//! Tracks *foreign members*: members of other clusters that respond at the address of a seed or a member, or that dial this server.
+//! Tracks *foreign members*: members of other clusters that respond at the address of a seed or a
+//! member, or that dial this server.
 //!
-//! A server cannot determine which of two clusters has the authoritative data. So both clusters keep running, and each reports the other to the operator.
+//! A server cannot determine which of two clusters has the authoritative data. So both clusters
+//! keep running, and each reports the other to the operator.
 
 use std::collections::BTreeMap;
 
 use super::warnings::{WARNING_DELAY_MS, WARNING_REPEAT_MS};
 use crate::replica::action::ReplicaEvent;
 use crate::replica::config::MAX_MEMBERS;
-use crate::types::{ClusterId, ForeignDial, NodeId, MemberList, ServerDescription};
+use crate::types::{ClusterId, ForeignDial, MemberList, NodeId, ServerDescription};
 
-/// A foreign member is forgotten after this time without a response. Members poll their seeds at least every 10 s.
+/// A foreign member is forgotten after this time without a response. Members poll their seeds at
+/// least every 10 s.
 const EXPIRY_MS: u64 = 25_000;
-/// A foreign member counts as lasting once it has responded for this long. Shorter contact can be harmless: pods swap addresses, and their DNS records are cached for this long.
+/// A foreign member counts as lasting once it has responded for this long. Shorter contact can be
+/// harmless: pods swap addresses, and their DNS records are cached for this long.
 const LASTING_MS: u64 = 30_000;
-/// A member of a replaced cluster should stop after its first dial. If it keeps dialing for this long, it is reported.
+/// A member of a replaced cluster should stop after its first dial. If it keeps dialing for this
+/// long, it is reported.
 const STOP_GRACE_MS: u64 = 2_000;
 const MAX_FOREIGN_MEMBERS: usize = 3 * MAX_MEMBERS;
 
@@ -26,7 +31,8 @@ pub(crate) struct ForeignMembers(BTreeMap<(ForeignContact, NodeId), ForeignMembe
 enum ForeignContact {
     /// The foreign member has responded to a state request.
     Response,
-    /// The foreign member dials this server, once per second. It belongs to a cluster that this server's cluster has replaced by a forced recovery.
+    /// The foreign member dials this server, once per second. It belongs to a cluster that this
+    /// server's cluster has replaced by a forced recovery.
     Dial,
 }
 
@@ -37,7 +43,8 @@ pub struct ForeignMember {
     pub name: String,
     /// Its `host:port` for peers, or only its host if it has only dialed this server.
     pub addr: String,
-    /// Set if the foreign member's cluster was restored from a backup: the member of this cluster at whose address it responded, and the id of the restored cluster.
+    /// Set if the foreign member's cluster was restored from a backup: the member of this cluster
+    /// at whose address it responded, and the id of the restored cluster.
     restored_over: Option<(NodeId, ClusterId)>,
     first_seen_ms: u64,
     last_seen_ms: u64,
@@ -46,12 +53,15 @@ pub struct ForeignMember {
 
 impl ForeignContact {
     fn is_current(self, foreign_member: &ForeignMember, now_ms: u64) -> bool {
-        now_ms < foreign_member.last_seen_ms + if self == ForeignContact::Dial { WARNING_DELAY_MS } else { EXPIRY_MS }
+        now_ms
+            < foreign_member.last_seen_ms
+                + if self == ForeignContact::Dial { WARNING_DELAY_MS } else { EXPIRY_MS }
     }
 }
 
 impl ForeignMember {
-    /// Returns whether this foreign member has responded for so long that stale DNS records cannot explain it.
+    /// Returns whether this foreign member has responded for so long that stale DNS records cannot
+    /// explain it.
     #[must_use]
     pub fn is_lasting(&self) -> bool {
         self.has_lasted(LASTING_MS)
@@ -61,7 +71,8 @@ impl ForeignMember {
         self.last_seen_ms >= self.first_seen_ms + duration_ms
     }
 
-    /// Returns whether a warning about this foreign member is due, and if so schedules the next one.
+    /// Returns whether a warning about this foreign member is due, and if so schedules the next
+    /// one.
     fn take_warning(&mut self) -> bool {
         let is_due = self.last_seen_ms >= self.warn_at_ms;
         if is_due {
@@ -72,7 +83,8 @@ impl ForeignMember {
 }
 
 impl ForeignMembers {
-    /// Records a response from `server` if it has data of a cluster other than `own`. `expected` is the member that should be at that address. Returns a warning if one is due.
+    /// Records a response from `server` if it has data of a cluster other than `own`. `expected` is
+    /// the member that should be at that address. Returns a warning if one is due.
     pub(super) fn record_response(
         &mut self,
         server: &ServerDescription,
@@ -84,7 +96,8 @@ impl ForeignMembers {
         let member =
             server.as_member().filter(|member| member.cluster != own && !member.is_blank)?;
 
-        let foreign_member = self.record_contact(ForeignContact::Response, server.id, &server.peer_addr, now_ms)?;
+        let foreign_member =
+            self.record_contact(ForeignContact::Response, server.id, &server.peer_addr, now_ms)?;
         foreign_member.name.clone_from(&server.name);
         if let Some(expected) = expected
             && member.origin != 0
@@ -98,20 +111,26 @@ impl ForeignMembers {
         })
     }
 
-    /// Forgets any foreign member whose address now belongs to `server`, as when a member of the old cluster has rejoined under a new id.
+    /// Forgets any foreign member whose address now belongs to `server`, as when a member of the
+    /// old cluster has rejoined under a new id.
     pub(super) fn forget_replaced_by(&mut self, server: &ServerDescription) {
         self.0.retain(|(_, id), known| *id == server.id || known.addr != server.peer_addr);
     }
 
-    /// Records a dial from a cluster that this cluster has replaced, and ignores other dials. Returns a warning if one is due.
+    /// Records a dial from a cluster that this cluster has replaced, and ignores other dials.
+    /// Returns a warning if one is due.
     pub(super) fn record_dial(
         &mut self,
         dial: ForeignDial,
         member_list: &MemberList,
         now_ms: u64,
     ) -> Option<ReplicaEvent> {
-        member_list.predecessors.iter().find(|predecessor| predecessor.cluster == dial.cluster.0)?;
-        let foreign_member = self.record_contact(ForeignContact::Dial, dial.from, &dial.host, now_ms)?;
+        member_list
+            .predecessors
+            .iter()
+            .find(|predecessor| predecessor.cluster == dial.cluster.0)?;
+        let foreign_member =
+            self.record_contact(ForeignContact::Dial, dial.from, &dial.host, now_ms)?;
         let is_due = foreign_member.has_lasted(STOP_GRACE_MS) && foreign_member.take_warning();
         is_due.then_some(ReplicaEvent::FormerMember { id: dial.from, host: dial.host })
     }
@@ -138,7 +157,11 @@ impl ForeignMembers {
         Some(foreign_member)
     }
 
-    fn current(&self, wanted: ForeignContact, now_ms: u64) -> impl Iterator<Item = (NodeId, &ForeignMember)> {
+    fn current(
+        &self,
+        wanted: ForeignContact,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (NodeId, &ForeignMember)> {
         self.0.iter().filter_map(move |((contact, id), foreign_member)| {
             (*contact == wanted && contact.is_current(foreign_member, now_ms))
                 .then_some((*id, foreign_member))
@@ -152,15 +175,19 @@ impl ForeignMembers {
 
     /// Returns the members of a replaced cluster that keep dialing this server, with their hosts.
     pub(crate) fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
-        let running =
-            self.current(ForeignContact::Dial, now_ms).filter(|(_, dialer)| dialer.has_lasted(STOP_GRACE_MS));
+        let running = self
+            .current(ForeignContact::Dial, now_ms)
+            .filter(|(_, dialer)| dialer.has_lasted(STOP_GRACE_MS));
         running.map(|(id, dialer)| (id, &*dialer.addr))
     }
 
-    /// Returns the members whose addresses a restored cluster has taken over, each with the id of that cluster. Every failed dial sends a state request to the address, which keeps this current.
+    /// Returns the members whose addresses a restored cluster has taken over, each with the id of
+    /// that cluster. Every failed dial sends a state request to the address, which keeps this
+    /// current.
     pub(crate) fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
         let is_steady = |foreign_member: &&ForeignMember| {
-            foreign_member.has_lasted(WARNING_DELAY_MS) && now_ms < foreign_member.last_seen_ms + WARNING_DELAY_MS
+            foreign_member.has_lasted(WARNING_DELAY_MS)
+                && now_ms < foreign_member.last_seen_ms + WARNING_DELAY_MS
         };
         self.responding(now_ms)
             .filter(is_steady)

@@ -1,4 +1,6 @@
-//! Handles the request of a server with corrupt data to *heal*: to rejoin under a new id, and copy the data from the other members. This is the cluster's side; `startup/healing.rs` has the requester's side.
+//! Handles the request of a server with corrupt data to *heal*: to rejoin under a new id, and copy
+//! the data from the other members. This is the cluster's side; `startup/healing.rs` has the
+//! requester's side.
 //!
 //! ```text
 //!   corrupt server                            leader
@@ -10,15 +12,21 @@
 //!   starts empty, catches up, deletes them    replaces the old member by name     (`policy`)
 //! ```
 //!
-//! The commit proves that a healthy majority exists without the corrupt server: the entry was created after the request, the old member cannot have stored it, and each voter that has stored it has all earlier entries. The learner in the configuration also shows each later leader that a member is healing.
+//! The commit proves that a healthy majority exists without the corrupt server: the entry was
+//! created after the request, the old member cannot have stored it, and each voter that has stored
+//! it has all earlier entries. The learner in the configuration also shows each later leader that a
+//! member is healing.
 //!
-//! The corrupt server runs no replica and writes nothing until the request is granted, so it never votes based on state that it may have lost. Its requests travel as push-pulls, which need no cluster.
+//! The corrupt server runs no replica and writes nothing until the request is granted, so it never
+//! votes based on state that it may have lost. Its requests travel as push-pulls, which need no
+//! cluster.
 //!
-//! The corrupt files stay in `damaged-ID/` until the server votes again under its new id. After a crash, the next start continues the healing.
+//! The corrupt files stay in `damaged-ID/` until the server votes again under its new id. After a
+//! crash, the next start continues the healing.
 
-use super::reconfiguration::admission::{MembershipRejection, MembershipRequest, admit};
+use super::context::{MembershipContext, MembershipEffect};
 use super::leave::LeaveTracker;
-use super::context::{MembershipEffect, MembershipContext};
+use super::reconfiguration::admission::{MembershipRejection, MembershipRequest, admit};
 use crate::types::{ClusterId, Configuration, HealDecision, HealReply, HealRequest, NodeId};
 
 /// The state of this server's store, from which a corrupt server would copy its data.
@@ -32,7 +40,8 @@ pub(crate) struct HealSource {
     pub(crate) have_hashes_agreed: bool,
 }
 
-/// Returns the response to a heal request, or `None` if this server has no cluster or the request is malformed.
+/// Returns the response to a heal request, or `None` if this server has no cluster or the request
+/// is malformed.
 pub(crate) fn reply<R>(
     request: &HealRequest,
     source: HealSource,
@@ -55,7 +64,8 @@ pub(crate) fn reply<R>(
     Some(HealReply { answer: answer.into(), reason, cluster: cluster.0, members })
 }
 
-/// Returns whether the requester's corrupt files contain only data of this cluster. If they no longer name a cluster, the old node id decides, or else the requester's name and address.
+/// Returns whether the requester's corrupt files contain only data of this cluster. If they no
+/// longer name a cluster, the old node id decides, or else the requester's name and address.
 fn has_data_of(request: &HealRequest, cluster: ClusterId, configuration: &Configuration) -> bool {
     match (request.cluster, request.old_node.map(NodeId)) {
         (Some(named), _) => named == 0 || named == cluster.0,
@@ -67,7 +77,8 @@ fn has_data_of(request: &HealRequest, cluster: ClusterId, configuration: &Config
     }
 }
 
-/// Decides on a heal request, and proposes the requester as a learner once that is safe. Only the leader can grant a request.
+/// Decides on a heal request, and proposes the requester as a learner once that is safe. Only the
+/// leader can grant a request.
 fn decide<R>(
     request: &HealRequest,
     source: HealSource,

@@ -1,34 +1,39 @@
-//! Tracks a server from its search for a cluster until it is a member, and exchanges that state with other servers.
+//! Tracks a server from its search for a cluster until it is a member, and exchanges that state
+//! with other servers.
 
 use std::assert_matches;
 
-use super::join::lost_cluster::{self, ClusterLossTimer, is_blank};
+use super::context::{MembershipContext, MembershipEffect};
 use super::join::discovery::SeedDiscovery;
-use super::join::join_filter::{LISTEN_MS, JoinFilter};
-use super::warnings::{WARNING_DELAY_MS, PeriodicWarning};
-use super::context::{MembershipEffect, MembershipContext};
+use super::join::join_filter::{JoinFilter, LISTEN_MS};
+use super::join::lost_cluster::{self, ClusterLossTimer, is_blank};
 use super::join::search::ClusterSearch;
+use super::warnings::{PeriodicWarning, WARNING_DELAY_MS};
 use crate::gossip::{self, Gossip};
 use crate::raft::{self, Raft};
-use crate::replica::action::{ReplicaAction, ShutdownReason, BootstrappedCluster, TraceStep};
+use crate::replica::action::{BootstrappedCluster, ReplicaAction, ShutdownReason, TraceStep};
 use crate::replica::config::{BootstrapPolicy, ReplicaConfig};
 use crate::replica::log::LogRequest;
 use crate::replica::seeds::ResolvedSeeds;
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::store::Store;
 use crate::types::{
-    AcceptorState, ClusterId, Entry, HardState, Index, LogEnd, ClusterMember, JoinedState, NodeId, ServerDescription,
-    LifecycleState, DiscoveryReply, DiscoveryRequest, Term,
+    AcceptorState, ClusterId, ClusterMember, DiscoveryReply, DiscoveryRequest, Entry, HardState,
+    Index, JoinedState, LifecycleState, LogEnd, NodeId, ServerDescription, Term,
 };
 
-/// The interval at which a server polls its seeds while it has no data of a cluster, or gossip has found no live peer.
+/// The interval at which a server polls its seeds while it has no data of a cluster, or gossip has
+/// found no live peer.
 const SEARCH_INTERVAL_MS: u64 = 500;
-/// The interval at which a member polls its seeds while one of them is missing. An empty server that starts at that address listens only briefly before it bootstraps, and must be contacted within that time.
+/// The interval at which a member polls its seeds while one of them is missing. An empty server
+/// that starts at that address listens only briefly before it bootstraps, and must be contacted
+/// within that time.
 const MISSING_SEED_INTERVAL_MS: u64 = LISTEN_MS / 2;
 /// The interval at which a member polls its seeds while all of them are alive.
 const REJOIN_INTERVAL_MS: u64 = 10_000;
 
-/// The progress of this server towards membership: searching for a cluster, entering one, or being a member.
+/// The progress of this server towards membership: searching for a cluster, entering one, or being
+/// a member.
 #[derive(Debug)]
 pub(crate) struct JoinState {
     /// The id, the name and the addresses of this server.
@@ -44,11 +49,13 @@ pub(crate) struct JoinState {
 #[derive(Debug)]
 enum JoinPhase {
     Searching(Box<ClusterSearch>),
-    /// The server is persisting the cluster that it has chosen, or is about to restart. Meanwhile, it responds to requests with its previous state.
+    /// The server is persisting the cluster that it has chosen, or is about to restart. Meanwhile,
+    /// it responds to requests with its previous state.
     Entering(Box<ServerDescription>),
     Member {
         cluster: ClusterId,
-        /// The files of this directory's previous server are quarantined, and this server is copying the data from the cluster.
+        /// The files of this directory's previous server are quarantined, and this server is
+        /// copying the data from the cluster.
         is_healing: bool,
         loss: ClusterLossTimer,
     },
@@ -56,21 +63,33 @@ enum JoinPhase {
 
 impl JoinPhase {
     fn member(cluster: ClusterId, config: &ReplicaConfig) -> JoinPhase {
-        JoinPhase::Member { cluster, is_healing: config.start.is_healing, loss: ClusterLossTimer::default() }
+        JoinPhase::Member {
+            cluster,
+            is_healing: config.start.is_healing,
+            loss: ClusterLossTimer::default(),
+        }
     }
 }
 
 impl JoinState {
     /// Resumes from the Paxos acceptor state and the Raft log that were recovered from disk.
-    pub(super) fn new(config: &ReplicaConfig, acceptor: &AcceptorState, raft: &Raft, now_ms: u64) -> JoinState {
-        let gossip::GossipIdentity { id, name, peer_addr, rpc_addr, .. } = config.gossip.identity.clone();
+    pub(super) fn new(
+        config: &ReplicaConfig,
+        acceptor: &AcceptorState,
+        raft: &Raft,
+        now_ms: u64,
+    ) -> JoinState {
+        let gossip::GossipIdentity { id, name, peer_addr, rpc_addr, .. } =
+            config.gossip.identity.clone();
         let discovery = SeedDiscovery::new(id, peer_addr.clone());
         let mut own = ServerDescription::new(id, ClusterMember { name, peer_addr, rpc_addr });
         own.cluster_name.clone_from(&config.settings.cluster_name);
 
         let phase = match config.cluster() {
             Some(cluster) => JoinPhase::member(cluster, config),
-            None => JoinPhase::Searching(ClusterSearch::new(&own, acceptor, config, raft, now_ms).into()),
+            None => JoinPhase::Searching(
+                ClusterSearch::new(&own, acceptor, config, raft, now_ms).into(),
+            ),
         };
         JoinState {
             own,
@@ -88,12 +107,14 @@ impl JoinState {
         Some(cluster)
     }
 
-    /// Returns whether this server is restored, and has not found a majority for the bootstrap within the usual wait.
+    /// Returns whether this server is restored, and has not found a majority for the bootstrap
+    /// within the usual wait.
     pub(crate) fn lacks_restore_quorum(&self) -> bool {
         matches!(&self.phase, JoinPhase::Searching(search) if search.lacks_restore_quorum)
     }
 
-    /// Returns whether this server must neither send nor accept gossip, because it has no cluster yet and gossip cannot show which cluster it may join.
+    /// Returns whether this server must neither send nor accept gossip, because it has no cluster
+    /// yet and gossip cannot show which cluster it may join.
     pub(crate) fn suppresses_gossip(&self) -> bool {
         self.cluster().is_none() && self.join_filter.suppresses_gossip(&self.discovery)
     }
@@ -102,7 +123,8 @@ impl JoinState {
         matches!(self.phase, JoinPhase::Member { is_healing: true, .. })
     }
 
-    /// Returns why this server is still waiting to enter a cluster, or to receive its cluster's data.
+    /// Returns why this server is still waiting to enter a cluster, or to receive its cluster's
+    /// data.
     pub(crate) fn waiting(&self) -> Option<&ClusterWaitReason> {
         self.wait_warning.reason()
     }
@@ -113,13 +135,17 @@ impl JoinState {
         match self.phase {
             JoinPhase::Searching(ref search) => search.paxos.describe(&self.discovery),
             JoinPhase::Entering(ref last) => ServerDescription::clone(last),
-            JoinPhase::Member { cluster, .. } => self.own.in_state(LifecycleState::Member(JoinedState {
-                has_leader: raft.leadership().1.is_some(),
-                is_blank: is_blank(raft),
-                log_end: leaderless_log_end(raft),
-                seeds_lack_data: self.discovery.all_seeds_respond(|seed| !seed.has_data_of(cluster)),
-                ..JoinedState::new(cluster, raft.configuration())
-            })),
+            JoinPhase::Member { cluster, .. } => {
+                self.own.in_state(LifecycleState::Member(JoinedState {
+                    has_leader: raft.leadership().1.is_some(),
+                    is_blank: is_blank(raft),
+                    log_end: leaderless_log_end(raft),
+                    seeds_lack_data: self
+                        .discovery
+                        .all_seeds_respond(|seed| !seed.has_data_of(cluster)),
+                    ..JoinedState::new(cluster, raft.configuration())
+                }))
+            }
         }
     }
 
@@ -136,7 +162,9 @@ impl JoinState {
 
     /// Returns true, and restarts the timer, if the seeds should be resolved and polled now.
     ///
-    /// That happens often while this server has no data or no live peer, and rarely otherwise. It never stops: if all servers restart during a partition, each side finds only its own servers, and must find the other side later.
+    /// That happens often while this server has no data or no live peer, and rarely otherwise. It
+    /// never stops: if all servers restart during a partition, each side finds only its own
+    /// servers, and must find the other side later.
     pub(super) fn poll_seed_timer(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
         let has_data = self.cluster().is_some() && !is_blank(raft);
         let interval_ms = if !has_data || gossip.is_alone() {
@@ -146,15 +174,22 @@ impl JoinState {
         } else {
             REJOIN_INTERVAL_MS
         };
-        let is_due = self.seeds_resolved_ms.is_none_or(|seeds_resolved_ms| now_ms >= seeds_resolved_ms + interval_ms);
+        let is_due = self
+            .seeds_resolved_ms
+            .is_none_or(|seeds_resolved_ms| now_ms >= seeds_resolved_ms + interval_ms);
         if is_due {
             self.seeds_resolved_ms = Some(now_ms);
         }
         is_due
     }
 
-    /// Stores the resolved seed addresses, and contacts the seeds that are not already known to be live members.
-    pub(crate) fn handle_resolved_seeds<R>(&mut self, seeds: ResolvedSeeds, cx: &mut MembershipContext<'_, R>) {
+    /// Stores the resolved seed addresses, and contacts the seeds that are not already known to be
+    /// live members.
+    pub(crate) fn handle_resolved_seeds<R>(
+        &mut self,
+        seeds: ResolvedSeeds,
+        cx: &mut MembershipContext<'_, R>,
+    ) {
         self.discovery.set_seeds(seeds);
         let others = Vec::from_iter(self.discovery.other_seed_addrs().cloned());
         let mut unknown = others.clone();
@@ -169,7 +204,8 @@ impl JoinState {
             }
         }
 
-        // Poll the unknown seeds, because they may belong to another cluster. A member without data polls all seeds, to detect whether its cluster is lost.
+        // Poll the unknown seeds, because they may belong to another cluster. A member without data
+        // polls all seeds, to detect whether its cluster is lost.
         if cx.cluster.is_some() {
             let asked = if is_blank(cx.raft) { &others } else { &unknown };
             for to in self.discovery.poll.take_due(&asked.iter().collect(), cx.now_ms) {
@@ -185,7 +221,8 @@ impl JoinState {
         }
     }
 
-    /// Records that a member of `cluster`, which this server does not belong to, has dialed this server's address.
+    /// Records that a member of `cluster`, which this server does not belong to, has dialed this
+    /// server's address.
     pub(crate) fn record_foreign_dial(&mut self, cluster: ClusterId) {
         self.join_filter.record_dial(cluster);
     }
@@ -204,20 +241,32 @@ impl JoinState {
     }
 
     /// Handles the response of the server at `from` to a state request.
-    pub(super) fn handle_response<R>(&mut self, from: &str, mut reply: DiscoveryReply, cx: &mut MembershipContext<'_, R>) {
+    pub(super) fn handle_response<R>(
+        &mut self,
+        from: &str,
+        mut reply: DiscoveryReply,
+        cx: &mut MembershipContext<'_, R>,
+    ) {
         let former = cx.config.start.rejoins.as_ref().map(|rejoin| rejoin.cluster);
-        let is_own = self.cluster().or(former).is_some_and(|cluster| is_same_or_successor(cluster, &reply));
+        let is_own =
+            self.cluster().or(former).is_some_and(|cluster| is_same_or_successor(cluster, &reply));
         let has_data = self.cluster().is_some() && !is_blank(cx.raft);
         let may_join = is_own
             || has_data
-            || self.join_filter.check_response(from, &reply.from, &mut cx.peers.addresses, cx.now_ms);
+            || self.join_filter.check_response(
+                from,
+                &reply.from,
+                &mut cx.peers.addresses,
+                cx.now_ms,
+            );
 
         match (&mut self.phase, &mut reply.from.state) {
             (JoinPhase::Searching(_), _) if !may_join => return self.discovery.ignore(from),
             (JoinPhase::Searching(search), _) => {
                 search.paxos.handle_response(from, Some(&reply), &self.discovery)
             }
-            // This server may not join that cluster. Record it as leaderless, so that a member without data does not take it for the replacement of its own cluster.
+            // This server may not join that cluster. Record it as leaderless, so that a member
+            // without data does not take it for the replacement of its own cluster.
             (_, LifecycleState::Member(other)) if !may_join => other.has_leader = false,
             _ => {}
         }
@@ -225,10 +274,21 @@ impl JoinState {
     }
 
     /// Handles another server's state request, and returns the response.
-    pub(super) fn handle_request<R>(&mut self, request: &DiscoveryRequest, cx: &mut MembershipContext<'_, R>) -> DiscoveryReply {
+    pub(super) fn handle_request<R>(
+        &mut self,
+        request: &DiscoveryRequest,
+        cx: &mut MembershipContext<'_, R>,
+    ) -> DiscoveryReply {
         match &mut self.phase {
-            JoinPhase::Searching(search) if request.from.matches_cluster_name(&self.own.cluster_name) => {
-                self.join_filter.record_request(request, &self.discovery, &mut cx.peers.addresses, cx.now_ms);
+            JoinPhase::Searching(search)
+                if request.from.matches_cluster_name(&self.own.cluster_name) =>
+            {
+                self.join_filter.record_request(
+                    request,
+                    &self.discovery,
+                    &mut cx.peers.addresses,
+                    cx.now_ms,
+                );
                 search.handle_request(request, &mut self.discovery, cx)
             }
             JoinPhase::Searching(_) | JoinPhase::Entering(_) => self.describe(cx).into(),
@@ -243,7 +303,8 @@ impl JoinState {
         }
     }
 
-    /// Makes this server a member of `cluster`, once the cluster id is durable. On an initial member, Raft restarts with `first` as its log.
+    /// Makes this server a member of `cluster`, once the cluster id is durable. On an initial
+    /// member, Raft restarts with `first` as its log.
     pub(super) fn entered<R>(
         &mut self,
         cluster: ClusterId,
@@ -252,7 +313,8 @@ impl JoinState {
     ) {
         assert_matches!(self.phase, JoinPhase::Entering(_), "a server enters only one cluster");
 
-        // If gossip was suppressed until now, contact the seeds at once instead of waiting for the timer.
+        // If gossip was suppressed until now, contact the seeds at once instead of waiting for the
+        // timer.
         if self.suppresses_gossip() {
             self.seeds_resolved_ms = None;
         }
@@ -261,8 +323,10 @@ impl JoinState {
         cx.gossip.set_cluster(cluster);
         cx.output.push(ReplicaAction::EnterCluster { cluster });
 
-        let may_be_initial_member =
-            matches!(cx.config.bootstrap(), BootstrapPolicy::Together(_) | BootstrapPolicy::Majority(_));
+        let may_be_initial_member = matches!(
+            cx.config.bootstrap(),
+            BootstrapPolicy::Together(_) | BootstrapPolicy::Majority(_)
+        );
         if may_be_initial_member && cx.config.start.bootstrap_ban.is_none() {
             cx.effects.push(MembershipEffect::HoldRequests);
         }
@@ -286,14 +350,18 @@ impl JoinState {
         matches!(&self.phase, JoinPhase::Searching(search) if search.is_hashing())
     }
 
-    /// Continues the search for a cluster. On a member, checks whether healing is complete, and whether the cluster is lost.
+    /// Continues the search for a cluster. On a member, checks whether healing is complete, and
+    /// whether the cluster is lost.
     pub(super) fn advance<R>(&mut self, cx: &mut MembershipContext<'_, R>) {
         self.join_filter.tick(&self.discovery, cx.now_ms);
         match &mut self.phase {
             JoinPhase::Searching(search) => {
-                if let Some(cluster_choice) =
-                    search.advance(&mut self.discovery, &self.join_filter, &mut self.wait_warning, cx)
-                {
+                if let Some(cluster_choice) = search.advance(
+                    &mut self.discovery,
+                    &self.join_filter,
+                    &mut self.wait_warning,
+                    cx,
+                ) {
                     self.wait_warning = PeriodicWarning::default();
                     self.phase = JoinPhase::Entering(self.describe(cx).into());
                     enter(cluster_choice, cx);
@@ -308,11 +376,15 @@ impl JoinState {
 
                 match lost_cluster::waiting_reason(*cluster, &self.discovery, cx) {
                     Some(reason) => cx.output.extend(
-                        self.wait_warning.update(reason, WARNING_DELAY_MS, cx.now_ms).map(ReplicaAction::Event),
+                        self.wait_warning
+                            .update(reason, WARNING_DELAY_MS, cx.now_ms)
+                            .map(ReplicaAction::Event),
                     ),
                     None => self.wait_warning = PeriodicWarning::default(),
                 }
-                if let Some(shutdown_reason) = loss.advance(*cluster, cx.raft, &self.discovery, cx.now_ms) {
+                if let Some(shutdown_reason) =
+                    loss.advance(*cluster, cx.raft, &self.discovery, cx.now_ms)
+                {
                     self.phase = JoinPhase::Entering(self.describe(cx).into());
                     cx.cluster = None;
                     cx.output.push(ReplicaAction::Shutdown(shutdown_reason));
@@ -322,23 +394,30 @@ impl JoinState {
     }
 }
 
-/// Returns whether a response comes from `cluster`, or from a cluster that replaced it by a forced recovery and in which this server's name is free.
+/// Returns whether a response comes from `cluster`, or from a cluster that replaced it by a forced
+/// recovery and in which this server's name is free.
 ///
-/// Such a response bypasses the join filter: this server passed it when it entered `cluster`, and its initial member list may be outdated by now.
+/// Such a response bypasses the join filter: this server passed it when it entered `cluster`, and
+/// its initial member list may be outdated by now.
 fn is_same_or_successor(cluster: ClusterId, reply: &DiscoveryReply) -> bool {
     reply.from.as_member().is_some_and(|member| {
         member.cluster == cluster || member.replaces.contains(&cluster) && !reply.has_duplicate_name
     })
 }
 
-/// Persists the chosen cluster. A restored server restarts to do so, because its files must be rewritten.
+/// Persists the chosen cluster. A restored server restarts to do so, because its files must be
+/// rewritten.
 fn enter<R>(cluster_choice: BootstrappedCluster, cx: &mut MembershipContext<'_, R>) {
     if cx.config.start.restored.is_some() {
-        return cx.output.push(ReplicaAction::Shutdown(ShutdownReason::Bootstrapped(cluster_choice.into())));
+        return cx
+            .output
+            .push(ReplicaAction::Shutdown(ShutdownReason::Bootstrapped(cluster_choice.into())));
     }
 
     let hard_state = HardState { term: Term(1), vote: None };
-    let first = cluster_choice.initial_configuration.map(|configuration| configuration.to_entry().seal(Index(1), Term(1)));
+    let first = cluster_choice
+        .initial_configuration
+        .map(|configuration| configuration.to_entry().seal(Index(1), Term(1)));
     if let Some(entry) = &first {
         cx.output.trace(|| TraceStep::Bootstrapping(hard_state, entry.clone()));
     }
@@ -346,21 +425,29 @@ fn enter<R>(cluster_choice: BootstrappedCluster, cx: &mut MembershipContext<'_, 
     cx.effects.push(MembershipEffect::Store(request.into()));
 }
 
-/// Returns the position of the last log entry, or `None` while a leader is known. Under a leader the position changes constantly, which would make every response differ from the previous one.
+/// Returns the position of the last log entry, or `None` while a leader is known. Under a leader
+/// the position changes constantly, which would make every response differ from the previous one.
 fn leaderless_log_end(raft: &Raft) -> Option<LogEnd> {
     let last = raft.summary().last;
     raft.leadership().1.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
 }
 
-/// Builds the response of a member to a state request: its own description `own`, and what its configuration says about the requester.
-fn reply_of_member(own: ServerDescription, requester: &ServerDescription, raft: &Raft) -> DiscoveryReply {
+/// Builds the response of a member to a state request: its own description `own`, and what its
+/// configuration says about the requester.
+fn reply_of_member(
+    own: ServerDescription,
+    requester: &ServerDescription,
+    raft: &Raft,
+) -> DiscoveryReply {
     let member_list = &raft.configuration().member_list;
     let mut members = raft.configuration().members.iter();
     let mut predecessors = member_list.predecessors.iter().copied();
-    let is_reserved =
-        |id: &u64| own.has_leader() && member_list.reservations().any(|member_entry| member_entry.id == *id);
+    let is_reserved = |id: &u64| {
+        own.has_leader() && member_list.reservations().any(|member_entry| member_entry.id == *id)
+    };
     DiscoveryReply {
-        has_duplicate_name: members.any(|(id, member)| member.name == requester.name && *id != requester.id),
+        has_duplicate_name: members
+            .any(|(id, member)| member.name == requester.name && *id != requester.id),
         forced_from: predecessors.find(|log| Some(ClusterId(log.cluster)) == requester.cluster()),
         reserved_id: requester.etcd_id().filter(is_reserved),
         ..own.into()

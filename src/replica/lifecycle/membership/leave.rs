@@ -1,16 +1,36 @@
-//! Stops this server, transfers its leadership, and removes members at their own request or an operator's.
+//! Stops this server, transfers its leadership, and removes members at their own request or an
+//! operator's.
 //!
-//! Any member accepts an operator's request. A follower checks it against its own view, forwards it to the leader, and watches for the effect. The leader checks it again, and sends no response.
+//! Any member accepts an operator's request. A follower checks it against its own view, forwards it
+//! to the leader, and watches for the effect. The leader checks it again, and sends no response.
 //!
-//! A server announces its shutdown, so that stopping members do not pass leadership to each other. It still accepts a transfer that was sent before the announcement arrived, because a rejection would block writes until the transfer times out. If all voters stop, the leader serves their last calls, and steps down when it loses its majority.
+//! A server announces its shutdown, so that stopping members do not pass leadership to each other.
+//! It still accepts a transfer that was sent before the announcement arrived, because a rejection
+//! would block writes until the transfer times out. If all voters stop, the leader serves their
+//! last calls, and steps down when it loses its majority.
 //!
-//! The leader notifies the removed servers that gossip finds. A server that the dead-member timeout has removed restarts as a new server, unless another member takes its name before it is admitted. It deletes its old files once it has caught up with the same cluster. Any other removed server stops, and keeps its files. No file records a rejoin, so after a crash the old files stay.
+//! The leader notifies the removed servers that gossip finds. A server that the dead-member timeout
+//! has removed restarts as a new server, unless another member takes its name before it is
+//! admitted. It deletes its old files once it has caught up with the same cluster. Any other
+//! removed server stops, and keeps its files. No file records a rejoin, so after a crash the old
+//! files stay.
 //!
-//! The configuration marks the removals by timeout, not the deliberate ones. Otherwise servers that an earlier release has removed, without any mark, would rejoin, and that release would not let the marked servers heal.
+//! The configuration marks the removals by timeout, not the deliberate ones. Otherwise servers that
+//! an earlier release has removed, without any mark, would rejoin, and that release would not let
+//! the marked servers heal.
 //!
-//! A machine that boots without its volume starts an empty server, which replaces the member. When the volume is back, the removed server starts again. It occupies the address of its replacement, which therefore cannot run. So the removed server exits with a failure, and its supervisor starts a third server, which becomes the member. But one host name may lead to two machines. If the replacement keeps responding while the removed server runs, the removed server is on a retired machine, and stops as usual. If the timeout has removed the replacement meanwhile, the leader still recognizes this case for as long as gossip remembers the replacement, which is a day.
+//! A machine that boots without its volume starts an empty server, which replaces the member. When
+//! the volume is back, the removed server starts again. It occupies the address of its replacement,
+//! which therefore cannot run. So the removed server exits with a failure, and its supervisor
+//! starts a third server, which becomes the member. But one host name may lead to two machines. If
+//! the replacement keeps responding while the removed server runs, the removed server is on a
+//! retired machine, and stops as usual. If the timeout has removed the replacement meanwhile, the
+//! leader still recognizes this case for as long as gossip remembers the replacement, which is a
+//! day.
 //!
-//! A server at an [unconfirmed address](super::dial_policy) gossips only with its seeds, and the cluster keeps no address of a removed member. Such a server might never learn of its removal, so it asks while it lacks a majority:
+//! A server at an [unconfirmed address](super::dial_policy) gossips only with its seeds, and the
+//! cluster keeps no address of a removed member. Such a server might never learn of its removal, so
+//! it asks while it lacks a majority:
 //!
 //! ```text
 //!   moved server ── request, with its former address ───> each member in its configuration
@@ -18,26 +38,29 @@
 //!   former address <─────────── gossip ────────────────   if that reaches the server, the leader's notice follows
 //! ```
 //!
-//! No member dials the new address because of that request, so a copy of a data directory stays outside the original's cluster.
+//! No member dials the new address because of that request, so a copy of a data directory stays
+//! outside the original's cluster.
 
 use std::collections::BTreeMap;
 
-use super::reconfiguration::admission::{RemovalCause, LeaveError, MembershipRequest, admit};
-use super::context::{MembershipEffect, MembershipContext};
+use super::context::{MembershipContext, MembershipEffect};
+use super::reconfiguration::admission::{LeaveError, MembershipRequest, RemovalCause, admit};
 use super::reconfiguration::view::{LeaveRequest, contact_timeout_ms, is_following};
 use crate::gossip::{Gossip, GossipState};
-use crate::raft::{LeaderHealth, Raft, LeaderRank, TransferError};
-use crate::replica::action::{ReplicaAction, AfterRemoval, ShutdownReason, ReplicaEvent};
+use crate::raft::{LeaderHealth, LeaderRank, Raft, TransferError};
+use crate::replica::action::{AfterRemoval, ReplicaAction, ReplicaEvent, ShutdownReason};
 use crate::replica::advice::AdviceNote;
 use crate::replica::config::{MAX_MEMBERS, RejoinPlan};
 use crate::replica::message::PeerMessage;
-use crate::types::{NodeId, ServerDescription, DiscoveryRequest};
+use crate::types::{DiscoveryRequest, NodeId, ServerDescription};
 
-/// A removal request expires after this time unless it is repeated, because the requester may have crashed or lost its connections.
+/// A removal request expires after this time unless it is repeated, because the requester may have
+/// crashed or lost its connections.
 const LEAVE_REQUEST_MS: u64 = 1_000;
 /// The interval at which the leader notifies removed servers that are still running.
 const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
-/// The interval at which a server at an unconfirmed address asks whether it was removed, while it lacks a majority.
+/// The interval at which a server at an unconfirmed address asks whether it was removed, while it
+/// lacks a majority.
 const REMOVAL_QUERY_INTERVAL_MS: u64 = 5_000;
 
 /// Tracks the shutdown or removal of this server, and the pending removals of other members.
@@ -50,17 +73,21 @@ pub(crate) struct LeaveTracker {
     leaving: BTreeMap<NodeId, LeaveRequest>,
     /// On the leader: the next time to notify removed servers.
     notify_at_ms: u64,
-    /// On the leader: the removed servers whose replacement at the same address also appears to be alive, and the time when that was first seen.
+    /// On the leader: the removed servers whose replacement at the same address also appears to be
+    /// alive, and the time when that was first seen.
     beside_replacement_since_ms: BTreeMap<NodeId, u64>,
-    /// On a server at an unconfirmed address: the next time to ask the members whether it was removed.
+    /// On a server at an unconfirmed address: the next time to ask the members whether it was
+    /// removed.
     ask_at_ms: u64,
     /// A member has responded that this server, which is at an unconfirmed address, was removed.
     is_reported_removed: bool,
-    /// The former addresses of removed servers that have asked whether they were removed. Each address is used once as a gossip seed, so that the leader can find and notify the server.
+    /// The former addresses of removed servers that have asked whether they were removed. Each
+    /// address is used once as a gossip seed, so that the leader can find and notify the server.
     former_addrs: BTreeMap<NodeId, String>,
 }
 
-/// Whether this server is running, stopping or removed. The state only advances, in the order of the variants.
+/// Whether this server is running, stopping or removed. The state only advances, in the order of
+/// the variants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum LocalRunState {
     #[default]
@@ -74,13 +101,16 @@ enum LocalRunState {
 /// The way in which a server was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RemovalKind {
-    /// The server has left, an operator has removed it, or a member at another address has taken its name.
+    /// The server has left, an operator has removed it, or a member at another address has taken
+    /// its name.
     Deliberate,
     /// A client has called `MemberRemove`.
     RemovedByApi,
     /// The dead-member timeout has removed the server, and no member has taken its name.
     TimedOut,
-    /// A later server took this server's name and address, is not running now, and was not removed on purpose. The cluster thus still expects a server at that address. The cause of the removal does not matter.
+    /// A later server took this server's name and address, is not running now, and was not removed
+    /// on purpose. The cluster thus still expects a server at that address. The cause of the
+    /// removal does not matter.
     Replaced,
 }
 
@@ -88,7 +118,9 @@ impl RemovalKind {
     fn of<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> RemovalKind {
         if cx.applied.member_list.was_removed_for_timeout(id) && !has_duplicate_name(id, cx) {
             RemovalKind::TimedOut
-        } else if replacement_at_same_addr(id, cx).is_some_and(|replacement| !is_responsive(replacement, cx)) {
+        } else if replacement_at_same_addr(id, cx)
+            .is_some_and(|replacement| !is_responsive(replacement, cx))
+        {
             RemovalKind::Replaced
         } else if cx.applied.member_list.removed_by_api.contains(&id.0) {
             RemovalKind::RemovedByApi
@@ -123,7 +155,8 @@ impl LeaveTracker {
         self.leaving.retain(|_, request| now_ms < request.expires_ms);
     }
 
-    /// Begins a graceful shutdown: withdraws any request to remove this server, marks it as stopping so that new requests are rejected, and transfers leadership.
+    /// Begins a graceful shutdown: withdraws any request to remove this server, marks it as
+    /// stopping so that new requests are rejected, and transfers leadership.
     pub(crate) fn stop<R>(&mut self, cx: &mut MembershipContext<'_, R>) {
         self.cancel_removal(cx.id(), cx);
         self.run_state = self.run_state.max(LocalRunState::Stopping);
@@ -150,7 +183,8 @@ impl LeaveTracker {
 
     /// Returns the quarantine directories that this server should delete once it has rejoined.
     ///
-    /// Returns `None` unless the server is back in the cluster that removed it. A cluster created by a forced recovery may lack writes that the quarantined files contain.
+    /// Returns `None` unless the server is back in the cluster that removed it. A cluster created
+    /// by a forced recovery may lack writes that the quarantined files contain.
     fn outdated_quarantines<R>(&self, cx: &MembershipContext<'_, R>) -> Option<Vec<String>> {
         let rejoin = cx.config.start.rejoins.as_ref()?;
         (cx.cluster == Some(rejoin.cluster) && !self.has_rejoined)
@@ -160,7 +194,8 @@ impl LeaveTracker {
 
 /// Transfers of leadership.
 impl LeaveTracker {
-    /// Transfers leadership to `to`, or else to the best successor that is not stopping. Returns the target.
+    /// Transfers leadership to `to`, or else to the best successor that is not stopping. Returns
+    /// the target.
     pub(crate) fn transfer<R>(
         &self,
         to: Option<NodeId>,
@@ -170,7 +205,8 @@ impl LeaveTracker {
         cx.raft.transfer_leadership(to, LeaderHealth::Degraded, cx.now_ms)
     }
 
-    /// Passes each voter's health, leader priority and election timeout to Raft, which uses them to choose transfer targets and to break ties in elections.
+    /// Passes each voter's health, leader priority and election timeout to Raft, which uses them to
+    /// choose transfer targets and to break ties in elections.
     pub(super) fn rank_voters<R>(&self, cx: &mut MembershipContext<'_, R>) {
         let voters = &cx.raft.configuration().voters;
         let peer_info_of = |id| cx.peers.info_or_own(id);
@@ -187,7 +223,8 @@ impl LeaveTracker {
         cx.raft.set_ranks(ranks);
     }
 
-    /// Asks the leader, which may be this server, to transfer leadership. Returns the current leader.
+    /// Asks the leader, which may be this server, to transfer leadership. Returns the current
+    /// leader.
     pub(crate) fn request_transfer<R>(
         &self,
         to: Option<NodeId>,
@@ -209,7 +246,8 @@ impl LeaveTracker {
     /// Transfers leadership to the best successor, if this server is the leader.
     pub(super) fn transfer_if_leader<R>(&self, cx: &mut MembershipContext<'_, R>) {
         if cx.is_leader() {
-            // This fails during another transfer, or without a valid target. The caller retries later.
+            // This fails during another transfer, or without a valid target. The caller retries
+            // later.
             let _ = self.transfer(None, cx);
         }
     }
@@ -217,7 +255,8 @@ impl LeaveTracker {
 
 /// Removals.
 impl LeaveTracker {
-    /// Requests the removal of this server. Returns true once it is removed; until then, the caller must repeat the call.
+    /// Requests the removal of this server. Returns true once it is removed; until then, the caller
+    /// must repeat the call.
     pub(crate) fn leave<R>(
         &mut self,
         is_forced: bool,
@@ -229,7 +268,8 @@ impl LeaveTracker {
             LocalRunState::Running => self.check_removal(cx.id(), is_forced, cx)?,
         }
 
-        // Announce the request to all peers: the leader removes this server, and the others no longer choose it for a leadership transfer.
+        // Announce the request to all peers: the leader removes this server, and the others no
+        // longer choose it for a leadership transfer.
         self.record_request(cx.id(), is_forced, cx);
         send_to_peers(&PeerMessage::Leave { is_forced }, cx);
         self.transfer_if_leader(cx);
@@ -243,7 +283,8 @@ impl LeaveTracker {
         }
     }
 
-    /// Requests the removal of a dead member. Returns true once the removal is committed; until then, the caller must repeat the call.
+    /// Requests the removal of a dead member. Returns true once the removal is committed; until
+    /// then, the caller must repeat the call.
     pub(crate) fn remove<R>(
         &mut self,
         id: NodeId,
@@ -274,7 +315,9 @@ impl LeaveTracker {
     ) -> Result<(), LeaveError> {
         let status = cx.raft.status();
         let view = cx.view(&status, &self.leaving).ok_or(LeaveError::NotMember)?;
-        let rejection = admit(&view, &MembershipRequest::Remove(id, RemovalCause::Requested { is_forced })).err();
+        let rejection =
+            admit(&view, &MembershipRequest::Remove(id, RemovalCause::Requested { is_forced }))
+                .err();
         rejection.and_then(|rejection| rejection.to_leave_error()).map_or(Ok(()), Err)
     }
 
@@ -284,7 +327,8 @@ impl LeaveTracker {
         self.leaving.insert(id, LeaveRequest { is_forced, expires_ms });
     }
 
-    /// Handles a member's request to be removed. The leader responds with a removal notice once the removal is committed.
+    /// Handles a member's request to be removed. The leader responds with a removal notice once the
+    /// removal is committed.
     pub(super) fn leave_received<R>(
         &mut self,
         from: NodeId,
@@ -299,7 +343,9 @@ impl LeaveTracker {
         }
     }
 
-    /// On the leader, periodically notifies removed servers that are still running. Without this, a server that crashed before it learned of its removal would never find out, because no member contacts it.
+    /// On the leader, periodically notifies removed servers that are still running. Without this, a
+    /// server that crashed before it learned of its removal would never find out, because no member
+    /// contacts it.
     pub(super) fn notify_removed<R>(&mut self, cx: &mut MembershipContext<'_, R>) {
         if !cx.is_leader() {
             return self.beside_replacement_since_ms.clear();
@@ -314,12 +360,16 @@ impl LeaveTracker {
             .filter(|id| cx.applied.has_removed(*id) || is_replaced(*id, cx));
         let earlier = std::mem::take(&mut self.beside_replacement_since_ms);
         for id in Vec::from_iter(removed) {
-            // After a quick restart at the same address, the replacement still appears alive for a short time. Delay the notice until a later response proves that the replacement really runs.
-            let seems_alive = |replacement: &NodeId| is_alive(*replacement, cx.gossip, cx.raft, cx.now_ms);
+            // After a quick restart at the same address, the replacement still appears alive for a
+            // short time. Delay the notice until a later response proves that the replacement
+            // really runs.
+            let seems_alive =
+                |replacement: &NodeId| is_alive(*replacement, cx.gossip, cx.raft, cx.now_ms);
             if let Some(replacement) = replacement_at_same_addr(id, cx).filter(seems_alive) {
                 let since_ms = earlier.get(&id).copied().unwrap_or(cx.now_ms);
                 self.beside_replacement_since_ms.insert(id, since_ms);
-                let confirm_at_ms = since_ms + contact_timeout_ms(cx.raft.timing()) + NOTIFY_REMOVED_INTERVAL_MS;
+                let confirm_at_ms =
+                    since_ms + contact_timeout_ms(cx.raft.timing()) + NOTIFY_REMOVED_INTERVAL_MS;
                 if cx.now_ms < confirm_at_ms || !is_responsive(replacement, cx) {
                     continue;
                 }
@@ -330,7 +380,9 @@ impl LeaveTracker {
 
     /// Handles a notice that this server was removed.
     ///
-    /// The notice is trusted only if it comes from the current leader. If no leader is known, it is trusted from any peer that this server keeps a link to: a member of the local configuration, or a server that joined later.
+    /// The notice is trusted only if it comes from the current leader. If no leader is known, it is
+    /// trusted from any peer that this server keeps a link to: a member of the local configuration,
+    /// or a server that joined later.
     pub(super) fn removal_received<R>(
         &mut self,
         from: NodeId,
@@ -346,7 +398,8 @@ impl LeaveTracker {
         }
     }
 
-    /// Stops this server after its removal, and decides whether it exits or rejoins. The removal is logged unless this process requested it; a request from before a crash is not remembered.
+    /// Stops this server after its removal, and decides whether it exits or rejoins. The removal is
+    /// logged unless this process requested it; a request from before a crash is not remembered.
     fn stop_after_removal<R>(&mut self, removal: RemovalKind, cx: &mut MembershipContext<'_, R>) {
         if self.has_left() {
             return;
@@ -366,7 +419,9 @@ impl LeaveTracker {
                 AfterRemoval::Rejoin(RejoinPlan { cluster, seeds, quarantines })
             }
             (RemovalKind::Replaced, _) if may_return => AfterRemoval::Fail,
-            (RemovalKind::RemovedByApi, _) if cx.config.settings.is_managed => AfterRemoval::StayOut,
+            (RemovalKind::RemovedByApi, _) if cx.config.settings.is_managed => {
+                AfterRemoval::StayOut
+            }
             _ => AfterRemoval::Stop,
         };
         match after {
@@ -385,8 +440,13 @@ impl LeaveTracker {
 
 /// Removals of servers that have moved to an unconfirmed address.
 impl LeaveTracker {
-    /// Periodically asks the members in the local configuration whether they have removed this server. It is at an unconfirmed address, where the leader's removal notice may not reach it.
-    pub(super) fn ask_if_removed<R>(&mut self, own: ServerDescription, cx: &mut MembershipContext<'_, R>) {
+    /// Periodically asks the members in the local configuration whether they have removed this
+    /// server. It is at an unconfirmed address, where the leader's removal notice may not reach it.
+    pub(super) fn ask_if_removed<R>(
+        &mut self,
+        own: ServerDescription,
+        cx: &mut MembershipContext<'_, R>,
+    ) {
         if self.is_stopping() || cx.now_ms < self.ask_at_ms {
             return;
         }
@@ -394,14 +454,20 @@ impl LeaveTracker {
 
         let mut members = cx.raft.configuration().members.clone();
         let Some(logged) = members.remove(&own.id) else { return };
-        let bytes = DiscoveryRequest { former_addr: Some(logged.peer_addr), ..own.into() }.into_bytes();
+        let bytes =
+            DiscoveryRequest { former_addr: Some(logged.peer_addr), ..own.into() }.into_bytes();
         for member in members.into_values() {
             cx.output.push(ReplicaAction::PushPull { to: member.peer_addr, bytes: bytes.clone() });
         }
     }
 
-    /// Returns whether a request comes from a moved server that this cluster has removed. If so, records its former address, so that gossip tries to reach it there.
-    pub(super) fn record_removed_requester<R>(&mut self, request: &DiscoveryRequest, cx: &MembershipContext<'_, R>) -> bool {
+    /// Returns whether a request comes from a moved server that this cluster has removed. If so,
+    /// records its former address, so that gossip tries to reach it there.
+    pub(super) fn record_removed_requester<R>(
+        &mut self,
+        request: &DiscoveryRequest,
+        cx: &MembershipContext<'_, R>,
+    ) -> bool {
         let DiscoveryRequest { from, former_addr: Some(addr), .. } = request else { return false };
         let is_removed = from.cluster() == cx.cluster && cx.applied.has_removed(from.id);
         if is_removed && self.former_addrs.len() < MAX_MEMBERS {
@@ -423,10 +489,15 @@ impl LeaveTracker {
     }
 }
 
-/// Returns whether gossip reports a peer as alive, or whether this server leads and the peer has stored its entries and responded recently.
+/// Returns whether gossip reports a peer as alive, or whether this server leads and the peer has
+/// stored its entries and responded recently.
 pub(crate) fn is_alive(id: NodeId, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
     gossip.member(id).is_some_and(|member| member.state == GossipState::Alive)
-        || raft.status().progress.get(&id).is_some_and(|peer| is_following(peer, raft.timing(), now_ms))
+        || raft
+            .status()
+            .progress
+            .get(&id)
+            .is_some_and(|peer| is_following(peer, raft.timing(), now_ms))
 }
 
 /// Returns whether the latest configuration is committed and does not contain `id`.
@@ -444,14 +515,17 @@ fn has_duplicate_name<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
     })
 }
 
-/// Returns the latest server that took the name of the removed server `id`, provided that it also took its address, and is either still a member or was removed by the dead-member timeout.
+/// Returns the latest server that took the name of the removed server `id`, provided that it also
+/// took its address, and is either still a member or was removed by the dead-member timeout.
 ///
-/// The configuration does not keep the names of removed members, so the result is known only while gossip remembers them.
+/// The configuration does not keep the names of removed members, so the result is known only while
+/// gossip remembers them.
 fn replacement_at_same_addr<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> Option<NodeId> {
     let server = cx.gossip.member(id)?;
     let configuration = cx.raft.configuration();
     if has_duplicate_name(id, cx) {
-        let same_name = configuration.members.iter().filter(|(_, member)| member.name == server.name);
+        let same_name =
+            configuration.members.iter().filter(|(_, member)| member.name == server.name);
         let mut ids = same_name.map(|(other, _)| *other);
         return ids.find(|other| !configuration.is_member_at_other_addr(*other, &server.peer_addr));
     }
@@ -459,17 +533,20 @@ fn replacement_at_same_addr<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> Opt
     let removed = configuration.removed.iter().rev().filter_map(|id| cx.gossip.member(*id));
     let mut later = removed.take_while(|other| other.id != id);
     let replacement = later.find(|other| other.name == server.name)?;
-    (replacement.peer_addr == server.peer_addr && configuration.member_list.was_removed_for_timeout(replacement.id))
-        .then_some(replacement.id)
+    (replacement.peer_addr == server.peer_addr
+        && configuration.member_list.was_removed_for_timeout(replacement.id))
+    .then_some(replacement.id)
 }
 
-/// Returns whether the member `id` is this server, or is a follower of this server that has responded recently.
+/// Returns whether the member `id` is this server, or is a follower of this server that has
+/// responded recently.
 fn is_responsive<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
     let has_answered = |peer| is_following(peer, cx.raft.timing(), cx.now_ms);
     id == cx.id() || cx.raft.status().progress.get(&id).is_some_and(has_answered)
 }
 
-/// Returns whether the server `id` is rejoining after a removal by timeout, but another member has taken its name meanwhile.
+/// Returns whether the server `id` is rejoining after a removal by timeout, but another member has
+/// taken its name meanwhile.
 fn is_replaced<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
     cx.peers.info_of(id).is_some_and(|peer_info| peer_info.is_rejoining)
         && !cx.raft.configuration().contains(id)

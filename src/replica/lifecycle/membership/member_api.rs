@@ -1,22 +1,25 @@
-//! Implements etcd's member API: builds the member list, and forwards add, update, promote and remove requests to the leader.
+//! Implements etcd's member API: builds the member list, and forwards add, update, promote and
+//! remove requests to the leader.
 //!
 //! ```text
 //!   any member ── MemberChange ──> leader: proposes it (`admission`), or sends it back with an error
 //!   the member finds the change in its own log, or asks again
 //! ```
 //!
-//! Each server sends its [`PeerInfo`] over every new link, so every member has the URLs of the live servers. The leader records in the configuration those URLs that cannot be derived from a member's addresses.
+//! Each server sends its [`PeerInfo`] over every new link, so every member has the URLs of the live
+//! servers. The leader records in the configuration those URLs that cannot be derived from a
+//! member's addresses.
 
 use std::collections::VecDeque;
 
-use super::reconfiguration::admission::{MembershipRejection, MembershipRequest, admit};
-use super::leave::LeaveTracker;
 use super::context::MembershipContext;
+use super::leave::LeaveTracker;
+use super::reconfiguration::admission::{MembershipRejection, MembershipRequest, admit};
 use super::reconfiguration::view::derive_peer_info;
 use crate::prng::Prng;
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::PeerTable;
-use crate::types::{MemberChangeError, Configuration, MemberChange, NodeId, PeerInfo, MemberEntry};
+use crate::types::{Configuration, MemberChange, MemberChangeError, MemberEntry, NodeId, PeerInfo};
 
 /// The maximum number of rejections that are kept for the calls that wait for them.
 const MAX_REJECTIONS: usize = 64;
@@ -39,7 +42,8 @@ impl MemberApiRequests {
         self.prng.next_u64().max(1)
     }
 
-    /// Sends `change` to the leader under a new attempt number. Sends nothing if no leader is known.
+    /// Sends `change` to the leader under a new attempt number. Sends nothing if no leader is
+    /// known.
     pub(crate) fn request_change<R>(
         &mut self,
         change: &mut MemberChange,
@@ -58,7 +62,8 @@ impl MemberApiRequests {
         Some(*rejection)
     }
 
-    /// Handles a `MemberChange` message: a request if this server is the leader, or a rejected request that the leader has sent back.
+    /// Handles a `MemberChange` message: a request if this server is the leader, or a rejected
+    /// request that the leader has sent back.
     pub(super) fn handle_change<R>(
         &mut self,
         from: NodeId,
@@ -118,14 +123,16 @@ pub(crate) fn member_entries(configuration: &Configuration, peers: &PeerTable) -
             (None, None) => derive_peer_info(&members[&node], &peers.own_info),
         };
 
-        // A member that was added as a voter through `MemberAdd` is listed as a voter even while it catches up as a learner.
+        // A member that was added as a voter through `MemberAdd` is listed as a voter even while it
+        // catches up as a learner.
         let id = member_list.member_id(node);
         let is_catching_up = id == node.0 && !voters.contains(&node);
         MemberEntry {
             id,
             node: node.0,
             name: members[&node].name.clone(),
-            peer_urls: member_entry.map_or(peer_urls, |member_entry| member_entry.peer_urls.clone()),
+            peer_urls: member_entry
+                .map_or(peer_urls, |member_entry| member_entry.peer_urls.clone()),
             advertised: Vec::new(),
             client_urls,
             is_learner: is_catching_up || member_list.awaits_promotion(node),

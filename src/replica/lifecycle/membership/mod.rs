@@ -1,4 +1,5 @@
-//! Manages the cluster membership of a running server: it finds or bootstraps a cluster, decides on membership changes as the leader, and leaves.
+//! Manages the cluster membership of a running server: it finds or bootstraps a cluster, decides on
+//! membership changes as the leader, and leaves.
 //!
 //! ```text
 //!   empty, former member ──┐                                  ┌──> stopping     stays a member
@@ -8,7 +9,9 @@
 //!                                   +──────────+  without any data, once its cluster is lost
 //! ```
 //!
-//! `startup` decides in which state a server begins. A member may also be healing: it keeps its corrupt files until it has a new copy of the data. Whether a member votes is part of the Raft configuration.
+//! `startup` decides in which state a server begins. A member may also be healing: it keeps its
+//! corrupt files until it has a new copy of the data. Whether a member votes is part of the Raft
+//! configuration.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -26,47 +29,49 @@
 //! | `recovery.rs` | decides whether `mokv recover` may force a new cluster |
 //! | `fencing.rs`, `foreign_members.rs` | fence the members of a replaced cluster, and report members of other clusters |
 
-pub(in crate::replica) mod reconfiguration;
-pub(in crate::replica) mod join;
-pub(in crate::replica) mod leave;
-pub(in crate::replica) mod healing;
-mod join_state;
-mod dial_policy;
-pub(in crate::replica) mod foreign_members;
-mod priority;
-pub(in crate::replica) mod recovery;
-mod warnings;
 pub(in crate::replica) mod context;
-pub(in crate::replica) mod member_api;
+mod dial_policy;
 pub(in crate::replica) mod fencing;
+pub(in crate::replica) mod foreign_members;
+pub(in crate::replica) mod healing;
+pub(in crate::replica) mod join;
+mod join_state;
+pub(in crate::replica) mod leave;
+pub(in crate::replica) mod member_api;
+mod priority;
+pub(in crate::replica) mod reconfiguration;
+pub(in crate::replica) mod recovery;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
-use crate::replica::action::{ReplicaAction, ShutdownReason, ReplicaEvent};
+use crate::raft::{Raft, TransferError};
+use crate::replica::action::{ReplicaAction, ReplicaEvent, ShutdownReason};
 use crate::replica::advice::AdviceNote;
-use crate::replica::config::{BootstrapPolicy, ReplicaConfig, AddressLocality};
+use crate::replica::config::{AddressLocality, BootstrapPolicy, ReplicaConfig};
 use crate::replica::failure::{FENCED_REMEDY, NotReadyReason};
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::PeerTable;
-use crate::raft::{Raft, TransferError};
 use crate::types::{
-    AcceptorState, MemberChangeKind, MemberChangeError, ClusterId, Configuration, Entry, ForeignDial, HardState,
-    MemberChange, NodeId, PredecessorLog, DiscoveryReply, DiscoveryRequest, SuccessorCluster,
+    AcceptorState, ClusterId, Configuration, DiscoveryReply, DiscoveryRequest, Entry, ForeignDial,
+    HardState, MemberChange, MemberChangeError, MemberChangeKind, NodeId, PredecessorLog,
+    SuccessorCluster,
 };
-use leave::{LeaveTracker, RemovalKind};
-use join_state::JoinState;
+use context::MembershipContext;
 use dial_policy::DialPolicy;
+use fencing::{FencingState, fences, fencing_message, fencing_message_from_reply};
 use foreign_members::ForeignMembers;
+use join_state::JoinState;
+use leave::{LeaveTracker, RemovalKind};
+use member_api::MemberApiRequests;
 use priority::LeaderPriorities;
 use recovery::{RecoveryBlocker, RecoveryPlan, RecoveryPoll};
 use warnings::BlockerLog;
-use context::MembershipContext;
-use member_api::MemberApiRequests;
-use fencing::{FencingState, fencing_message, fencing_message_from_reply, fences};
 
-/// All membership state of one server. Each component keeps its fields private; this type has the operations that involve several components.
+/// All membership state of one server. Each component keeps its fields private; this type has the
+/// operations that involve several components.
 #[derive(Debug)]
 pub(crate) struct ClusterMembership {
     pub(in crate::replica) join_state: JoinState,
@@ -75,7 +80,8 @@ pub(crate) struct ClusterMembership {
     pub(in crate::replica) leave_tracker: LeaveTracker,
     pub(in crate::replica) fencing: FencingState,
     pub(in crate::replica) foreign_members: ForeignMembers,
-    /// On the leader: the node ids of the servers that may not join, because access control is on and they are not expected.
+    /// On the leader: the node ids of the servers that may not join, because access control is on
+    /// and they are not expected.
     pub(in crate::replica) unexpected: Vec<u64>,
     priorities: LeaderPriorities,
     /// The poll of the other members for `mokv recover`, while that command waits for a plan.
@@ -84,7 +90,8 @@ pub(crate) struct ClusterMembership {
     blocker_log: BlockerLog,
     /// Logs why this server does not have the role, voter or non-voter, that its settings ask for.
     role_blocker_log: BlockerLog,
-    /// This server has `bootstrap` and no seeds. Once the cluster has other members, it logs one warning that the setting needs seeds.
+    /// This server has `bootstrap` and no seeds. Once the cluster has other members, it logs one
+    /// warning that the setting needs seeds.
     needs_bootstrap_warning: bool,
 }
 
@@ -110,7 +117,8 @@ impl ClusterMembership {
             recovery_poll: None,
             blocker_log: BlockerLog::default(),
             role_blocker_log: BlockerLog::default(),
-            // Skip the warning with `confirm-joins`. Tools that run with it, such as kubeadm, never change the settings of their first member.
+            // Skip the warning with `confirm-joins`. Tools that run with it, such as kubeadm, never
+            // change the settings of their first member.
             needs_bootstrap_warning: config.bootstrap() == BootstrapPolicy::Alone
                 && !has_seeds
                 && !config.settings.membership.confirm_joins,
@@ -125,7 +133,8 @@ impl ClusterMembership {
             self.join_state.advance(cx);
         }
 
-        // This runs before `change_members`, so that a stopping leader begins its leadership transfer instead of a membership change.
+        // This runs before `change_members`, so that a stopping leader begins its leadership
+        // transfer instead of a membership change.
         self.leave_tracker.advance(cx);
         if self.dial_policy == DialPolicy::Unconfirmed && cx.lacks_majority {
             self.leave_tracker.ask_if_removed(self.join_state.describe(cx), cx);
@@ -141,7 +150,11 @@ impl ClusterMembership {
         cx.peers.addresses.refresh(cx.output, cx.now_ms);
 
         let note = role_note(cx.applied, cx.config).filter(|_| cx.is_current);
-        self.role_blocker_log.update(Vec::from_iter(note.map(ReplicaEvent::AdviceNote)), cx.output, cx.now_ms);
+        self.role_blocker_log.update(
+            Vec::from_iter(note.map(ReplicaEvent::AdviceNote)),
+            cx.output,
+            cx.now_ms,
+        );
         if cx.raft.configuration().members.len() > 1
             && std::mem::take(&mut self.needs_bootstrap_warning)
         {
@@ -160,7 +173,8 @@ impl ClusterMembership {
         cx.output.push(ReplicaAction::ResolveSeeds { members });
     }
 
-    /// On the leader, proposes the next membership change or starts a leadership transfer, if one is due.
+    /// On the leader, proposes the next membership change or starts a leadership transfer, if one
+    /// is due.
     fn change_members<R>(&mut self, cx: &mut MembershipContext<'_, R>) {
         if !cx.is_leader() {
             return self.unexpected.clear();
@@ -172,7 +186,9 @@ impl ClusterMembership {
         let Some(view) = view else { return };
 
         let mut blockers = view.blockers();
-        blockers.extend(cx.peers.small_non_voter_warning(view.configuration, cx.config.max_memory_bytes));
+        blockers.extend(
+            cx.peers.small_non_voter_warning(view.configuration, cx.config.max_memory_bytes),
+        );
         let addrs_to_resolve = view.addrs_to_resolve();
         self.unexpected = view.unexpected_servers().map(|id| id.0).collect();
 
@@ -190,7 +206,8 @@ impl ClusterMembership {
         cx.peers.addresses.want(addrs_to_resolve, cx.now_ms);
     }
 
-    /// Completes the entry into `cluster`, once its id is durable. `first` is the first log entry, if this server is an initial member.
+    /// Completes the entry into `cluster`, once its id is durable. `first` is the first log entry,
+    /// if this server is an initial member.
     pub(in crate::replica) fn entered<R>(
         &mut self,
         cluster: ClusterId,
@@ -201,7 +218,8 @@ impl ClusterMembership {
         self.dial_policy.refresh_links(cx);
     }
 
-    /// Asks the leader to transfer leadership on an operator's request, and suspends leader priorities so that they do not undo the transfer. Returns the current leader.
+    /// Asks the leader to transfer leadership on an operator's request, and suspends leader
+    /// priorities so that they do not undo the transfer. Returns the current leader.
     pub(in crate::replica) fn request_transfer<R>(
         &mut self,
         to: Option<NodeId>,
@@ -215,7 +233,12 @@ impl ClusterMembership {
     }
 
     /// Handles a peer's message about membership or a leadership transfer.
-    pub(in crate::replica) fn handle_message<R>(&mut self, from: NodeId, handle_message: PeerMessage, cx: &mut MembershipContext<'_, R>) {
+    pub(in crate::replica) fn handle_message<R>(
+        &mut self,
+        from: NodeId,
+        handle_message: PeerMessage,
+        cx: &mut MembershipContext<'_, R>,
+    ) {
         let leads = |term| {
             cx.is_leader() && cx.leadership.term == term && cx.raft.configuration().contains(from)
         };
@@ -223,12 +246,23 @@ impl ClusterMembership {
         match handle_message {
             PeerMessage::Leave { is_forced } => leave_tracker.leave_received(from, is_forced, cx),
             PeerMessage::CancelLeave => leave_tracker.cancel_removal(from, cx),
-            PeerMessage::Removed => leave_tracker.removal_received(from, RemovalKind::Deliberate, cx),
-            PeerMessage::RemovedByApi => leave_tracker.removal_received(from, RemovalKind::RemovedByApi, cx),
-            PeerMessage::RemovedAsDead => leave_tracker.removal_received(from, RemovalKind::TimedOut, cx),
-            PeerMessage::Replaced => leave_tracker.removal_received(from, RemovalKind::Replaced, cx),
-            PeerMessage::Change(change) => self.member_api.handle_change(from, change, leave_tracker, cx),
-            // The leader sends no response to a forwarded request. If it rejects the request, the request times out at the follower.
+            PeerMessage::Removed => {
+                leave_tracker.removal_received(from, RemovalKind::Deliberate, cx)
+            }
+            PeerMessage::RemovedByApi => {
+                leave_tracker.removal_received(from, RemovalKind::RemovedByApi, cx)
+            }
+            PeerMessage::RemovedAsDead => {
+                leave_tracker.removal_received(from, RemovalKind::TimedOut, cx)
+            }
+            PeerMessage::Replaced => {
+                leave_tracker.removal_received(from, RemovalKind::Replaced, cx)
+            }
+            PeerMessage::Change(change) => {
+                self.member_api.handle_change(from, change, leave_tracker, cx)
+            }
+            // The leader sends no response to a forwarded request. If it rejects the request, the
+            // request times out at the follower.
             PeerMessage::Remove { term, id, is_forced } if leads(term) => {
                 _ = leave_tracker.remove(id, is_forced, cx)
             }
@@ -241,15 +275,25 @@ impl ClusterMembership {
     }
 
     /// Handles another server's state request, and returns the response.
-    pub(in crate::replica) fn handle_request<R>(&mut self, request: &DiscoveryRequest, cx: &mut MembershipContext<'_, R>) -> DiscoveryReply {
+    pub(in crate::replica) fn handle_request<R>(
+        &mut self,
+        request: &DiscoveryRequest,
+        cx: &mut MembershipContext<'_, R>,
+    ) -> DiscoveryReply {
         self.dial_policy.handle_request(request, cx);
         self.foreign_members.forget_replaced_by(&request.from);
         let has_removed_requester = self.leave_tracker.record_removed_requester(request, cx);
         DiscoveryReply { has_removed_requester, ..self.join_state.handle_request(request, cx) }
     }
 
-    /// Handles the response of the server at `from` to a state request. Fences this server if the response shows that its cluster was replaced.
-    pub(in crate::replica) fn handle_response<R>(&mut self, from: &str, reply: DiscoveryReply, cx: &mut MembershipContext<'_, R>) {
+    /// Handles the response of the server at `from` to a state request. Fences this server if the
+    /// response shows that its cluster was replaced.
+    pub(in crate::replica) fn handle_response<R>(
+        &mut self,
+        from: &str,
+        reply: DiscoveryReply,
+        cx: &mut MembershipContext<'_, R>,
+    ) {
         if reply.has_removed_requester {
             self.leave_tracker.report_removal(cx);
         }
@@ -279,7 +323,8 @@ impl ClusterMembership {
         self.join_state.handle_failed_request(from);
     }
 
-    /// Starts or continues polling the peers to check whether `mokv recover` may force a new cluster from this member. Returns `None` until the poll has ended.
+    /// Starts or continues polling the peers to check whether `mokv recover` may force a new
+    /// cluster from this member. Returns `None` until the poll has ended.
     pub(in crate::replica) fn plan_recovery<R>(
         &mut self,
         cx: &mut MembershipContext<'_, R>,
@@ -290,8 +335,13 @@ impl ClusterMembership {
         Some(outcome)
     }
 
-    /// Handles a failed dial of the member `peer` by sending a state request to its address. The server there may be empty, or belong to another cluster.
-    pub(in crate::replica) fn dial_failed<R>(&mut self, peer: NodeId, cx: &mut MembershipContext<'_, R>) {
+    /// Handles a failed dial of the member `peer` by sending a state request to its address. The
+    /// server there may be empty, or belong to another cluster.
+    pub(in crate::replica) fn dial_failed<R>(
+        &mut self,
+        peer: NodeId,
+        cx: &mut MembershipContext<'_, R>,
+    ) {
         self.fencing.record_dial(peer, cx.raft);
         if let Some(member) = cx.raft.configuration().members.get(&peer)
             && self.dial_policy == DialPolicy::AllMembers
@@ -301,7 +351,11 @@ impl ClusterMembership {
     }
 
     /// Handles a dial from a member of another cluster, and logs a warning if one is due.
-    pub(in crate::replica) fn handle_foreign_dial<R>(&mut self, dial: ForeignDial, cx: &mut MembershipContext<'_, R>) {
+    pub(in crate::replica) fn handle_foreign_dial<R>(
+        &mut self,
+        dial: ForeignDial,
+        cx: &mut MembershipContext<'_, R>,
+    ) {
         self.join_state.record_foreign_dial(dial.cluster);
         let member_list = &cx.raft.configuration().member_list;
         if let Some(warning) = self.foreign_members.record_dial(dial, member_list, cx.now_ms) {
@@ -309,7 +363,8 @@ impl ClusterMembership {
         }
     }
 
-    /// Handles a handshake response in which the server at the address of `peer` reports a forced recovery. Fences this server if that recovery has replaced its cluster.
+    /// Handles a handshake response in which the server at the address of `peer` reports a forced
+    /// recovery. Fences this server if that recovery has replaced its cluster.
     pub(in crate::replica) fn handle_fencing_response<R>(
         &mut self,
         peer: NodeId,
@@ -328,49 +383,74 @@ impl ClusterMembership {
 
     fn fence<R>(&mut self, cause: &str, cx: &mut MembershipContext<'_, R>) {
         if !self.leave_tracker.has_left() && self.fencing.fence(cx.raft) {
-            // Put the shutdown before all queued actions. Queued messages and writes could otherwise acknowledge something in the replaced cluster.
+            // Put the shutdown before all queued actions. Queued messages and writes could
+            // otherwise acknowledge something in the replaced cluster.
             let text = format!("{cause}. {FENCED_REMEDY}");
             cx.output.push_first(ReplicaAction::Shutdown(ShutdownReason::Fenced(text)));
         }
     }
 
-    /// Returns the outcome of a request of etcd's member API: `Ok` once the change is committed, an error if the leader rejected the latest attempt, or `None` while it is pending.
+    /// Returns the outcome of a request of etcd's member API: `Ok` once the change is committed, an
+    /// error if the leader rejected the latest attempt, or `None` while it is pending.
     pub(in crate::replica) fn outcome_of(
         &self,
         change: &MemberChange,
         local: NodeId,
         applied: &Configuration,
     ) -> Option<Result<(), MemberChangeError>> {
-        // If this server is the one being removed, the leader's removal notice may arrive before the entry is applied here. That counts as success too.
+        // If this server is the one being removed, the leader's removal notice may arrive before
+        // the entry is applied here. That counts as success too.
         let is_own = applied.member_list.member_id(local) == change.id
             || applied.removed.contains(&NodeId(change.id));
         let has_left = self.leave_tracker.has_left() && is_own;
-        if applied.reflects_change(change) || has_left && change.kind() == MemberChangeKind::Remove {
+        if applied.reflects_change(change) || has_left && change.kind() == MemberChangeKind::Remove
+        {
             return Some(Ok(()));
         }
         self.member_api.rejection_of(change).map(Err)
     }
 
-    /// Returns a note to add to the standard advice for the not-ready `reason`, if this server's situation needs one.
-    pub(in crate::replica) fn advice_note(&self, reason: NotReadyReason, config: &ReplicaConfig, peers: &PeerTable) -> Option<AdviceNote> {
+    /// Returns a note to add to the standard advice for the not-ready `reason`, if this server's
+    /// situation needs one.
+    pub(in crate::replica) fn advice_note(
+        &self,
+        reason: NotReadyReason,
+        config: &ReplicaConfig,
+        peers: &PeerTable,
+    ) -> Option<AdviceNote> {
         let is_isolated = self.dial_policy == DialPolicy::Unconfirmed
             && config.start.address_locality != AddressLocality::Foreign
             && peers.links().next().is_none();
-        let is_elsewhere = matches!(config.start.address_locality, AddressLocality::Foreign | AddressLocality::StoredForeign);
+        let is_elsewhere = matches!(
+            config.start.address_locality,
+            AddressLocality::Foreign | AddressLocality::StoredForeign
+        );
         match reason {
-            NotReadyReason::NoMajority if self.leave_tracker.is_reported_removed() => Some(AdviceNote::Removed),
-            NotReadyReason::NoMajority | NotReadyReason::Restored if config.is_force_already_used() => {
+            NotReadyReason::NoMajority if self.leave_tracker.is_reported_removed() => {
+                Some(AdviceNote::Removed)
+            }
+            NotReadyReason::NoMajority | NotReadyReason::Restored
+                if config.is_force_already_used() =>
+            {
                 Some(AdviceNote::ForceAlreadyUsed)
             }
-            NotReadyReason::NoMajority | NotReadyReason::NoLeader if is_isolated => Some(AdviceNote::UnconfirmedAddress),
-            NotReadyReason::NoMajority | NotReadyReason::NoLeader if is_elsewhere => Some(AdviceNote::ForeignAddress),
+            NotReadyReason::NoMajority | NotReadyReason::NoLeader if is_isolated => {
+                Some(AdviceNote::UnconfirmedAddress)
+            }
+            NotReadyReason::NoMajority | NotReadyReason::NoLeader if is_elsewhere => {
+                Some(AdviceNote::ForeignAddress)
+            }
             _ => None,
         }
     }
 }
 
-/// Returns why a member does not have the role, voter or non-voter, that its settings ask for. Returns `None` if it has that role, or will get it without an operator.
-pub(in crate::replica) fn role_note(configuration: &Configuration, config: &ReplicaConfig) -> Option<AdviceNote> {
+/// Returns why a member does not have the role, voter or non-voter, that its settings ask for.
+/// Returns `None` if it has that role, or will get it without an operator.
+pub(in crate::replica) fn role_note(
+    configuration: &Configuration,
+    config: &ReplicaConfig,
+) -> Option<AdviceNote> {
     let Configuration { voters, member_list, .. } = configuration;
     if config.settings.non_voter {
         let is_needed = voters.len() <= config.settings.membership.min_voters;

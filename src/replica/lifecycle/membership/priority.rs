@@ -1,10 +1,13 @@
-//! Moves leadership to the voter with the highest `leader-priority`. In elections, that setting only breaks ties.
+//! Moves leadership to the voter with the highest `leader-priority`. In elections, that setting
+//! only breaks ties.
 //!
 //! ```text
 //!   preferred voter ── peer info: wants leadership ──> leader: waits while it stays caught up, and then transfers
 //! ```
 //!
-//! The wait grows with each recent term that the preferred voter has led, so a voter that keeps failing causes few transfers. Any member may become the next leader, so every member counts those terms, and every member is notified of an operator's transfer.
+//! The wait grows with each recent term that the preferred voter has led, so a voter that keeps
+//! failing causes few transfers. Any member may become the next leader, so every member counts
+//! those terms, and every member is notified of an operator's transfer.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +17,30 @@ use crate::raft::LeaderHealth;
 use crate::replica::message::PeerMessage;
 use crate::types::{NodeId, Term};
 
-/// How long a preferred voter must stay healthy before it gets the leadership, indexed by the number of its recent terms and transfer attempts.
+/// How long a preferred voter must stay healthy before it gets the leadership, indexed by the
+/// number of its recent terms and transfer attempts.
 const PROBATION_MS: [u64; 6] = [30_000, 35_000, 45_000, 90_000, 180_000, 360_000];
 /// A voter's count of terms and transfer attempts is reset this long after the last one began.
 const ATTEMPTS_EXPIRY_MS: u64 = 20 * 60_000;
 /// How long a leader that an operator has chosen is exempt from priority transfers.
 const PINNED_MS: u64 = 10 * 60_000;
 
-/// The state for moving leadership to voters with a higher `leader-priority`, which are called preferred voters.
+/// The state for moving leadership to voters with a higher `leader-priority`, which are called
+/// preferred voters.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderPriorities {
     /// On the leader: the time since which each preferred voter has been healthy.
     healthy_since_ms: BTreeMap<NodeId, u64>,
-    /// For each preferred voter: the number of its recent terms and failed transfers, and the time of the last one.
+    /// For each preferred voter: the number of its recent terms and failed transfers, and the time
+    /// of the last one.
     attempts: BTreeMap<NodeId, (usize, u64)>,
     /// The term and the time of an operator's last request for a leadership transfer.
     pinned: Option<(Term, u64)>,
 }
 
 impl LeaderPriorities {
-    /// Records that an operator requested a transfer in `term`, which suspends priority transfers. The leader notifies all peers, because any of them may lead next.
+    /// Records that an operator requested a transfer in `term`, which suspends priority transfers.
+    /// The leader notifies all peers, because any of them may lead next.
     pub(super) fn pin<R>(&mut self, term: Term, cx: &mut MembershipContext<'_, R>) {
         self.pinned = Some((term, cx.now_ms));
         if cx.is_leader() && cx.leadership.term == term {
@@ -43,7 +50,8 @@ impl LeaderPriorities {
         }
     }
 
-    /// Counts the current term if its leader has a priority, and drops the counts that have expired.
+    /// Counts the current term if its leader has a priority, and drops the counts that have
+    /// expired.
     pub(super) fn observe<R>(&mut self, cx: &MembershipContext<'_, R>) {
         if let Some(leader) = cx.leadership.leader
             && cx.peers.info_of(leader).is_some_and(|peer_info| peer_info.leader_priority > 0)
@@ -53,8 +61,13 @@ impl LeaderPriorities {
         self.attempts.retain(|_, (_, at_ms)| cx.now_ms < *at_ms + ATTEMPTS_EXPIRY_MS);
     }
 
-    /// Returns a voter with a higher priority to which this leader should transfer now, and counts that as an attempt.
-    pub(super) fn poll_successor<R>(&mut self, view: &MembershipView<'_>, cx: &MembershipContext<'_, R>) -> Option<NodeId> {
+    /// Returns a voter with a higher priority to which this leader should transfer now, and counts
+    /// that as an attempt.
+    pub(super) fn poll_successor<R>(
+        &mut self,
+        view: &MembershipView<'_>,
+        cx: &MembershipContext<'_, R>,
+    ) -> Option<NodeId> {
         let priority = |id: &NodeId| view.peer_infos[id].leader_priority;
         let is_preferred = |id: &NodeId| {
             view.peer_infos
@@ -65,7 +78,8 @@ impl LeaderPriorities {
                 && cx.raft.rank_of(*id).health >= LeaderHealth::SlowDisk
         };
 
-        // The probation restarts with a new link, which may mean that the voter has restarted. It also restarts with a new leader, because the previous leader may have seen a fault.
+        // The probation restarts with a new link, which may mean that the voter has restarted. It
+        // also restarts with a new leader, because the previous leader may have seen a fault.
         let since_ms = |id: NodeId| {
             let known_ms = self.healthy_since_ms.get(&id).copied().unwrap_or(cx.now_ms);
             known_ms.max(cx.peers.linked_ms(id)).max(view.leader_since_ms)
@@ -87,7 +101,8 @@ impl LeaderPriorities {
         };
         let successor = cx.raft.best_successor(has_passed_probation)?;
 
-        // Count the attempt and restart the probation now, so that a failed transfer is not retried at once.
+        // Count the attempt and restart the probation now, so that a failed transfer is not retried
+        // at once.
         self.healthy_since_ms.remove(&successor);
         self.count_attempt(successor, cx.now_ms);
         Some(successor)
@@ -98,7 +113,8 @@ impl LeaderPriorities {
         PROBATION_MS[attempts.min(PROBATION_MS.len() - 1)]
     }
 
-    /// Counts a transfer to `id`, or the start of its term. Events within the shortest probation count once, so a transfer and the term that follows it are one attempt.
+    /// Counts a transfer to `id`, or the start of its term. Events within the shortest probation
+    /// count once, so a transfer and the term that follows it are one attempt.
     fn count_attempt(&mut self, id: NodeId, at_ms: u64) {
         let (count, last_ms) = self.attempts.entry(id).or_insert((1, at_ms));
         if at_ms >= *last_ms + PROBATION_MS[0] {

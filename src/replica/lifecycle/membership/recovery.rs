@@ -5,18 +5,22 @@
 //!   starting:  ask them again ──> force, or else run as before
 //! ```
 //!
-//! [`SurvivorStates`] evaluates both rounds of requests. The first round changes nothing, and only produces a plan for the operator. The second round is the binding one, because the operator may take a long time to confirm, and only a stopped member's log is sure not to grow (`startup/force_check.rs`).
+//! [`SurvivorStates`] evaluates both rounds of requests. The first round changes nothing, and only
+//! produces a plan for the operator. The second round is the binding one, because the operator may
+//! take a long time to confirm, and only a stopped member's log is sure not to grow
+//! (`startup/force_check.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::join_state::JoinState;
 use super::context::MembershipContext;
-use crate::types::{Configuration, LogEnd, JoinedState, NodeId, ServerDescription};
+use super::join_state::JoinState;
+use crate::types::{Configuration, JoinedState, LogEnd, NodeId, ServerDescription};
 
-/// How long the other members are polled before a forced recovery. They may be starting, or electing a leader, so a single round of requests is not enough.
+/// How long the other members are polled before a forced recovery. They may be starting, or
+/// electing a leader, so a single round of requests is not enough.
 pub(crate) const RECOVERY_POLL_MS: u64 = 3_000;
 
 /// Identifies a member's log at one point in time.
@@ -37,24 +41,30 @@ pub struct RecoveryPlan {
     pub name: String,
     /// The log that the new cluster would begin with.
     pub log: MemberLog,
-    /// The last revision that this member has applied. `None` after a restart, when the member cannot determine how much of its log is committed.
+    /// The last revision that this member has applied. `None` after a restart, when the member
+    /// cannot determine how much of its log is committed.
     pub revision: Option<u64>,
     /// The names of the other members that respond.
     pub survivors: BTreeSet<String>,
-    /// The names of the members that do not respond. Only the operator can determine whether they are lost for good.
+    /// The names of the members that do not respond. Only the operator can determine whether they
+    /// are lost for good.
     pub silent: BTreeSet<String>,
 }
 
-/// An instruction for the next start to force a new cluster. It is never written to disk, so it cannot take effect at some later restart.
+/// An instruction for the next start to force a new cluster. It is never written to disk, so it
+/// cannot take effect at some later restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct RecoveryOrder {
-    /// The log that the operator has confirmed. The recovery is rejected if the log has changed since.
+    /// The log that the operator has confirmed. The recovery is rejected if the log has changed
+    /// since.
     pub log: MemberLog,
-    /// The [minimum amount](crate::types::RevisionBump::min_increase) by which the new cluster's revision is raised.
+    /// The [minimum amount](crate::types::RevisionBump::min_increase) by which the new cluster's
+    /// revision is raised.
     pub bump: u64,
 }
 
-/// The reason why `mokv recover` may not force a new cluster from this member. The string in a variant is the name of a member.
+/// The reason why `mokv recover` may not force a new cluster from this member. The string in a
+/// variant is the name of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum RecoveryBlocker {
@@ -104,13 +114,15 @@ impl SurvivorStates {
         self.0.insert(server.id, server.clone());
     }
 
-    /// Checks whether a new cluster may be forced from the member `own`, whose Raft configuration is `configuration`. Returns the plan, or what blocks it.
+    /// Checks whether a new cluster may be forced from the member `own`, whose Raft configuration
+    /// is `configuration`. Returns the plan, or what blocks it.
     pub(crate) fn evaluate(
         &self,
         own: &ServerDescription,
         configuration: &Configuration,
     ) -> Result<RecoveryPlan, RecoveryBlocker> {
-        let state = own.as_member().filter(|state| !state.is_blank).ok_or(RecoveryBlocker::NoData)?;
+        let state =
+            own.as_member().filter(|state| !state.is_blank).ok_or(RecoveryBlocker::NoData)?;
         let others = self.0.values().filter(|server| server.id != own.id);
         for server in [own].into_iter().chain(others.clone()) {
             let (Some(other), name) = (server.as_member(), server.name.clone()) else { continue };
@@ -123,7 +135,8 @@ impl SurvivorStates {
             }
         }
 
-        // Count running voters by node id only. An empty server that replaces a lost voter has the same name and cluster id, but cannot vote.
+        // Count running voters by node id only. An empty server that replaces a lost voter has the
+        // same name and cluster id, but cannot vote.
         let peers = others.filter(|server| server.cluster() == Some(state.cluster));
         let running = BTreeSet::from_iter(peers.clone().chain([own]).map(|server| server.id));
         let has_majority =
@@ -152,7 +165,8 @@ impl SurvivorStates {
     }
 }
 
-/// Fails if a peer may have writes that `log` lacks. If members with equal logs are recovered at the same time, only the one with the higher node id passes.
+/// Fails if a peer may have writes that `log` lacks. If members with equal logs are recovered at
+/// the same time, only the one with the higher node id passes.
 fn compare_logs<'a>(
     log: MemberLog,
     peers: impl Iterator<Item = &'a ServerDescription>,
@@ -173,7 +187,9 @@ fn compare_logs<'a>(
     }
 }
 
-/// Returns whether `server` has the name or the address of a member in `configuration`, and belongs to a cluster that has a leader. A cluster that the cluster of `own` has already replaced does not count.
+/// Returns whether `server` has the name or the address of a member in `configuration`, and belongs
+/// to a cluster that has a leader. A cluster that the cluster of `own` has already replaced does
+/// not count.
 pub(crate) fn serves_other_cluster(
     server: &ServerDescription,
     own: &JoinedState,
@@ -190,7 +206,8 @@ pub(crate) fn serves_other_cluster(
 #[derive(Debug)]
 pub(super) struct RecoveryPoll {
     survivors: SurvivorStates,
-    /// The addresses with a request in flight. Each address gets one request at a time, so that requests to lost machines do not use up the connections.
+    /// The addresses with a request in flight. Each address gets one request at a time, so that
+    /// requests to lost machines do not use up the connections.
     in_flight: BTreeSet<String>,
     end_ms: u64,
 }
@@ -204,7 +221,8 @@ impl RecoveryPoll {
         }
     }
 
-    /// Returns whether the caller has stopped waiting for the result. The collected responses are then stale, and must not be used for a later call.
+    /// Returns whether the caller has stopped waiting for the result. The collected responses are
+    /// then stale, and must not be used for a later call.
     pub(super) fn is_abandoned(&self, now_ms: u64) -> bool {
         now_ms >= self.end_ms + RECOVERY_POLL_MS
     }
@@ -217,14 +235,18 @@ impl RecoveryPoll {
         }
     }
 
-    /// Polls the peers again, or returns the result once the polling period is over. Only each peer's latest response counts, because a leader that has just lost its majority needs some time to step down.
+    /// Polls the peers again, or returns the result once the polling period is over. Only each
+    /// peer's latest response counts, because a leader that has just lost its majority needs some
+    /// time to step down.
     pub(super) fn advance<R>(
         &mut self,
         join_state: &JoinState,
         cx: &mut MembershipContext<'_, R>,
     ) -> Option<Result<RecoveryPlan, RecoveryBlocker>> {
         if cx.now_ms >= self.end_ms {
-            return Some(self.survivors.evaluate(&join_state.describe(cx), cx.raft.configuration()));
+            return Some(
+                self.survivors.evaluate(&join_state.describe(cx), cx.raft.configuration()),
+            );
         }
 
         let live =
@@ -242,22 +264,27 @@ impl RecoveryPoll {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{ClusterId, ClusterMember, PredecessorLog, LifecycleState};
+    use crate::types::{ClusterId, ClusterMember, LifecycleState, PredecessorLog};
 
     const CLUSTER: ClusterId = ClusterId(7);
 
-    /// Returns a member whose log ends at entry 10 of term 2. An id above 10 is a replacement server with the name of an original member.
+    /// Returns a member whose log ends at entry 10 of term 2. An id above 10 is a replacement
+    /// server with the name of an original member.
     fn server(id: u64, change: fn(&mut JoinedState)) -> ServerDescription {
         let mut state = JoinedState::new(CLUSTER, &Configuration::default());
         state.log_end = Some(LogEnd { term: 2, index: 10 });
         change(&mut state);
         let name = format!("n{}", id % 10);
-        let member = ClusterMember { peer_addr: format!("{name}:1"), name, ..ClusterMember::default() };
+        let member =
+            ClusterMember { peer_addr: format!("{name}:1"), name, ..ClusterMember::default() };
         ServerDescription::new(NodeId(id), member).in_state(LifecycleState::Member(state))
     }
 
     /// Evaluates a recovery of member 2 in a cluster of five voters.
-    fn evaluate(answers: &[ServerDescription], outgoing: &[u64]) -> Result<RecoveryPlan, RecoveryBlocker> {
+    fn evaluate(
+        answers: &[ServerDescription],
+        outgoing: &[u64],
+    ) -> Result<RecoveryPlan, RecoveryBlocker> {
         let configuration = Configuration {
             voters: (1..=5).map(NodeId).collect(),
             outgoing: outgoing.iter().copied().map(NodeId).collect(),
@@ -272,7 +299,8 @@ mod tests {
     #[test]
     fn a_majority_is_counted_by_node_id_in_both_halves_of_a_change() {
         let empty = |id| server(id, |state| (state.is_blank, state.log_end) = (true, None));
-        let plan = evaluate(&[server(1, |_| {}), empty(13), empty(14)], &[]).expect("two of five run");
+        let plan =
+            evaluate(&[server(1, |_| {}), empty(13), empty(14)], &[]).expect("two of five run");
         assert!(plan.survivors.iter().eq(["n1"]) && plan.silent.iter().eq(["n3", "n4", "n5"]));
 
         let three = [server(1, |_| {}), server(3, |_| {})];
@@ -286,8 +314,14 @@ mod tests {
         let blocker = |id, change| evaluate(&[server(id, change)], &[]).err();
         let name = || "n3".to_owned();
 
-        assert_eq!(blocker(3, |peer| peer.has_leader = true), Some(RecoveryBlocker::HasLeader(name())));
-        assert_eq!(blocker(3, |peer| peer.log_end = None), Some(RecoveryBlocker::UnknownLog(name())));
+        assert_eq!(
+            blocker(3, |peer| peer.has_leader = true),
+            Some(RecoveryBlocker::HasLeader(name()))
+        );
+        assert_eq!(
+            blocker(3, |peer| peer.log_end = None),
+            Some(RecoveryBlocker::UnknownLog(name()))
+        );
         assert_eq!(
             blocker(3, |peer| peer.log_end = Some(LogEnd { term: 3, index: 9 })),
             Some(RecoveryBlocker::NewerLog(name()))
@@ -299,7 +333,10 @@ mod tests {
         );
 
         let forces = |peer: &mut JoinedState| peer.forcing = Some(PredecessorLog::default());
-        assert_eq!([1, 3].map(|id| blocker(id, forces)), [None, Some(RecoveryBlocker::CompetingRecovery(name()))]);
+        assert_eq!(
+            [1, 3].map(|id| blocker(id, forces)),
+            [None, Some(RecoveryBlocker::CompetingRecovery(name()))]
+        );
 
         let serves =
             |peer: &mut JoinedState| (peer.cluster, peer.has_leader) = (ClusterId(8), true);

@@ -2,8 +2,8 @@
 
 use crate::gossip::{Config, Gossip, GossipIdentity};
 use crate::types::{
-    AcceptorState, ClusterId, Configuration, RestoredState, ClusterMember, JoinedState, NodeId, RestoredCopy,
-    SearchingState, ServerDescription, LifecycleState, DiscoveryReply,
+    AcceptorState, ClusterId, ClusterMember, Configuration, DiscoveryReply, JoinedState,
+    LifecycleState, NodeId, RestoredCopy, RestoredState, SearchingState, ServerDescription,
 };
 
 pub(super) fn addr(id: u64) -> String {
@@ -47,12 +47,18 @@ pub(super) fn member(id: u64, cluster: u64) -> DiscoveryReply {
 }
 
 impl DiscoveryReply {
-    pub(super) fn with_sender(mut self, change: impl FnOnce(&mut ServerDescription)) -> DiscoveryReply {
+    pub(super) fn with_sender(
+        mut self,
+        change: impl FnOnce(&mut ServerDescription),
+    ) -> DiscoveryReply {
         change(&mut self.from);
         self
     }
 
-    pub(super) fn with_search(mut self, change: impl FnOnce(&mut SearchingState)) -> DiscoveryReply {
+    pub(super) fn with_search(
+        mut self,
+        change: impl FnOnce(&mut SearchingState),
+    ) -> DiscoveryReply {
         let LifecycleState::Searching(search) = &mut self.from.state else { panic!("it searches") };
         change(search);
         self

@@ -1,17 +1,20 @@
-//! Tests individual decisions of a server that searches for a cluster. `random.rs` tests whole bootstraps under faults.
+//! Tests individual decisions of a server that searches for a cluster. `random.rs` tests whole
+//! bootstraps under faults.
 
-use super::join::lost_cluster::is_lost;
-use super::join::discovery::SeedDiscovery;
+use super::join::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos, BootstrapSettings};
 use super::join::bootstrap_quorum::BootstrapQuorum;
-use super::join::bootstrap_paxos::{BootstrapSettings, BootstrapPaxos, ABSENT_SERVERS_WAIT_MS};
+use super::join::discovery::SeedDiscovery;
 use super::join::join_decision::{JoinEvidence, SearchStep, next_step};
+use super::join::lost_cluster::is_lost;
 use super::testing::{addr, empty, gossip, member, restored};
 use crate::gossip::GossipEffect;
 use crate::replica::action::BootstrappedCluster;
 use crate::replica::config::{BootstrapPolicy, MAX_MEMBERS};
 use crate::replica::seeds::ResolvedSeeds;
 use crate::replica::wait_reason::ClusterWaitReason;
-use crate::types::{AcceptorState, ClusterId, NodeId, MemberEntry, DiscoveryReply, DiscoveryRequest};
+use crate::types::{
+    AcceptorState, ClusterId, DiscoveryReply, DiscoveryRequest, MemberEntry, NodeId,
+};
 
 /// The search of server 1, whose disk writes complete at once.
 struct SearchFixture {
@@ -48,9 +51,14 @@ fn copy(quorum: BootstrapQuorum) -> BootstrapSettings {
     }
 }
 
-/// Returns the settings of a server that was restored with servers 1 to 3 as its initial member list.
+/// Returns the settings of a server that was restored with servers 1 to 3 as its initial member
+/// list.
 fn listed_copy() -> BootstrapSettings {
-    let reservations = Vec::from([2, 3].map(|id| MemberEntry { id, name: format!("n{id}"), ..MemberEntry::default() }));
+    let reservations = Vec::from([2, 3].map(|id| MemberEntry {
+        id,
+        name: format!("n{id}"),
+        ..MemberEntry::default()
+    }));
     BootstrapSettings {
         copy: with_list(1, &[1, 2, 3]).from.copy().cloned(),
         reservations,
@@ -79,8 +87,13 @@ impl SearchFixture {
         SearchFixture { paxos, discovery: discovery(seeds), evidence, now_ms: 0 }
     }
 
-    /// Runs the search for `duration_ms`. The servers in `others` respond, and follow each ballot if they consent. All other seeds are down.
-    fn run(&mut self, duration_ms: u64, others: &[DiscoveryReply]) -> Result<BootstrappedCluster, ClusterWaitReason> {
+    /// Runs the search for `duration_ms`. The servers in `others` respond, and follow each ballot
+    /// if they consent. All other seeds are down.
+    fn run(
+        &mut self,
+        duration_ms: u64,
+        others: &[DiscoveryReply],
+    ) -> Result<BootstrappedCluster, ClusterWaitReason> {
         let mut waiting = None;
         for _ in 0..duration_ms / 100 {
             let SearchFixture { paxos, discovery, evidence, now_ms } = self;
@@ -105,7 +118,11 @@ impl SearchFixture {
         Err(waiting.expect("it waits"))
     }
 
-    fn voters(&mut self, duration_ms: u64, others: &[DiscoveryReply]) -> Result<Vec<u64>, ClusterWaitReason> {
+    fn voters(
+        &mut self,
+        duration_ms: u64,
+        others: &[DiscoveryReply],
+    ) -> Result<Vec<u64>, ClusterWaitReason> {
         let first = self.run(duration_ms, others)?.initial_configuration.expect("it is a founder");
         Ok(first.voters.iter().map(|id| id.0).collect())
     }
@@ -126,37 +143,61 @@ fn a_lone_bootstrapper_asks_its_seeds_first() {
 
     search.discovery.seeds.unresolved.clear();
     assert_eq!(search.voters(1_000, &[empty(2), empty(3)]), Ok(vec![1]));
-    assert_eq!(SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[2, 3]).enters(&[member(2, 7)]), Ok(7));
+    assert_eq!(
+        SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[2, 3])
+            .enters(&[member(2, 7)]),
+        Ok(7)
+    );
 }
 
 #[test]
 fn a_lone_bootstrapper_waits_for_no_answer_from_itself() {
-    assert_eq!(SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[]).voters(100, &[]), Ok(vec![1]));
-    assert_eq!(SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[1]).voters(100, &[]), Ok(vec![1]));
+    assert_eq!(
+        SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[]).voters(100, &[]),
+        Ok(vec![1])
+    );
+    assert_eq!(
+        SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[1]).voters(100, &[]),
+        Ok(vec![1])
+    );
 
     let alias = empty(1).with_sender(|server| server.peer_addr = addr(9));
-    assert_eq!(SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[9]).voters(100, &[alias]), Ok(vec![1]));
+    assert_eq!(
+        SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[9]).voters(100, &[alias]),
+        Ok(vec![1])
+    );
 }
 
 #[test]
 fn of_several_lone_bootstrappers_only_one_creates_a_cluster() {
     let bootstraps_beside = |id: u64, asks_seed: bool| {
         let other = empty(id).with_search(|search| search.bootstraps_alone = true);
-        let own = BootstrapSettings { own: empty(5).from, ..bootstrap_settings(BootstrapPolicy::Alone) };
+        let own =
+            BootstrapSettings { own: empty(5).from, ..bootstrap_settings(BootstrapPolicy::Alone) };
         let mut search = SearchFixture::new(own, &[id]);
         let request = DiscoveryRequest { is_to_seed: asks_seed, ..other.from.clone().into() };
         search.paxos.handle_request(&request, &mut search.discovery, 0);
         search.voters(10_000, &[other])
     };
     assert_eq!(bootstraps_beside(6, true), Ok(vec![5]));
-    assert_eq!(bootstraps_beside(4, true), Err(ClusterWaitReason::OtherBootstrapper("n4".to_owned())));
-    assert_eq!(bootstraps_beside(6, false), Err(ClusterWaitReason::OtherBootstrapper("n6".to_owned())));
+    assert_eq!(
+        bootstraps_beside(4, true),
+        Err(ClusterWaitReason::OtherBootstrapper("n4".to_owned()))
+    );
+    assert_eq!(
+        bootstraps_beside(6, false),
+        Err(ClusterWaitReason::OtherBootstrapper("n6".to_owned()))
+    );
 }
 
 #[test]
 fn expected_servers_need_their_number_all_seeds_and_their_own_names() {
-    let mut search = SearchFixture::new(bootstrap_settings(BootstrapPolicy::Together(3)), &[2, 3, 4]);
-    assert_eq!(search.voters(10_000, &[empty(2)]), Err(ClusterWaitReason::TooFew { found: 2, needed: 3 }));
+    let mut search =
+        SearchFixture::new(bootstrap_settings(BootstrapPolicy::Together(3)), &[2, 3, 4]);
+    assert_eq!(
+        search.voters(10_000, &[empty(2)]),
+        Err(ClusterWaitReason::TooFew { found: 2, needed: 3 })
+    );
     assert_eq!(search.voters(10_000, &[empty(2), empty(3)]), Err(ClusterWaitReason::SilentSeeds));
     let twin = empty(4).with_sender(|server| server.name = "n2".to_owned());
     assert_eq!(
@@ -170,19 +211,35 @@ fn expected_servers_need_their_number_all_seeds_and_their_own_names() {
 fn a_new_cluster_has_at_most_the_allowed_number_of_members() {
     let seeds = Vec::from_iter(2..50);
     let others = Vec::from_iter(seeds.iter().copied().map(empty));
-    let voters = SearchFixture::new(bootstrap_settings(BootstrapPolicy::Together(3)), &seeds).voters(1_000, &others);
+    let voters = SearchFixture::new(bootstrap_settings(BootstrapPolicy::Together(3)), &seeds)
+        .voters(1_000, &others);
     assert_eq!(voters, Ok(Vec::from_iter(1..=MAX_MEMBERS as u64)));
 }
 
 #[test]
 fn a_majority_of_a_list_waits_for_the_others_and_reserves_their_entries() {
-    let reservations = Vec::from([2, 3].map(|id| MemberEntry { id, name: format!("n{id}"), ..MemberEntry::default() }));
-    let mut search =
-        SearchFixture::new(BootstrapSettings { reservations: reservations.clone(), ..bootstrap_settings(BootstrapPolicy::Majority(3)) }, &[2, 3]);
+    let reservations = Vec::from([2, 3].map(|id| MemberEntry {
+        id,
+        name: format!("n{id}"),
+        ..MemberEntry::default()
+    }));
+    let mut search = SearchFixture::new(
+        BootstrapSettings {
+            reservations: reservations.clone(),
+            ..bootstrap_settings(BootstrapPolicy::Majority(3))
+        },
+        &[2, 3],
+    );
     assert_eq!(search.run(10_000, &[]), Err(ClusterWaitReason::TooFew { found: 1, needed: 2 }));
-    assert_eq!(search.run(ABSENT_SERVERS_WAIT_MS, &[empty(2)]), Err(ClusterWaitReason::BallotPending));
-    let first =
-        search.run(2_000, &[empty(2)]).expect("two are enough").initial_configuration.expect("it is a founder");
+    assert_eq!(
+        search.run(ABSENT_SERVERS_WAIT_MS, &[empty(2)]),
+        Err(ClusterWaitReason::BallotPending)
+    );
+    let first = search
+        .run(2_000, &[empty(2)])
+        .expect("two are enough")
+        .initial_configuration
+        .expect("it is a founder");
     assert_eq!((first.voters.len(), &first.member_list.entries[..]), (2, &reservations[1..]));
 }
 
@@ -196,7 +253,10 @@ fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
         Err(ClusterWaitReason::SilentSeeds)
     );
     let mut search = SearchFixture::new(bootstrap_settings(BootstrapPolicy::Alone), &[2, 3]);
-    assert_eq!(search.enters(&[member(2, 7), member(3, 8)]), Err(ClusterWaitReason::SeveralClusters));
+    assert_eq!(
+        search.enters(&[member(2, 7), member(3, 8)]),
+        Err(ClusterWaitReason::SeveralClusters)
+    );
     assert_eq!(search.enters(&[member(3, 8)]), Ok(8));
 }
 
@@ -215,8 +275,11 @@ fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_
 #[test]
 fn a_server_beside_etcd_bootstraps_no_empty_cluster_but_helps_a_restore_and_joins() {
     let ban = ClusterWaitReason::BesideEtcd("/volume/data".to_owned());
-    for bootstrap in [BootstrapPolicy::Alone, BootstrapPolicy::Together(2), BootstrapPolicy::Majority(2)] {
-        let beside = BootstrapSettings { bootstrap_ban: Some(ban.clone()), ..bootstrap_settings(bootstrap) };
+    for bootstrap in
+        [BootstrapPolicy::Alone, BootstrapPolicy::Together(2), BootstrapPolicy::Majority(2)]
+    {
+        let beside =
+            BootstrapSettings { bootstrap_ban: Some(ban.clone()), ..bootstrap_settings(bootstrap) };
         let mut search = SearchFixture::new(beside, &[2]);
         assert_eq!(search.enters(&[empty(2)]), Err(ban.clone()));
 
@@ -232,12 +295,18 @@ fn a_server_beside_etcd_bootstraps_no_empty_cluster_but_helps_a_restore_and_join
 
 #[test]
 fn a_former_member_bootstraps_no_empty_cluster() {
-    for bootstrap in [BootstrapPolicy::Alone, BootstrapPolicy::Together(1), BootstrapPolicy::Majority(2)] {
-        let former = BootstrapSettings { bootstrap_ban: Some(ClusterWaitReason::FormerMember), ..bootstrap_settings(bootstrap) };
+    for bootstrap in
+        [BootstrapPolicy::Alone, BootstrapPolicy::Together(1), BootstrapPolicy::Majority(2)]
+    {
+        let former = BootstrapSettings {
+            bootstrap_ban: Some(ClusterWaitReason::FormerMember),
+            ..bootstrap_settings(bootstrap)
+        };
         let mut search = SearchFixture::new(former, &[2]);
         assert_eq!(search.enters(&[empty(2)]), Err(ClusterWaitReason::FormerMember));
         let mut consents = |requester: DiscoveryReply| {
-            let request = requester.with_search(|search| search.reaches_all_seeds = true).from.into();
+            let request =
+                requester.with_search(|search| search.reaches_all_seeds = true).from.into();
             search.paxos.handle_request(&request, &mut search.discovery, 0).0.joins_ballots
         };
         assert_eq!([consents(empty(2)), consents(restored(2, 7))], [false, true]);
@@ -276,8 +345,13 @@ fn a_restore_needs_a_majority_of_the_expected_servers_and_of_the_seeds() {
 #[test]
 fn a_copy_with_access_control_counts_only_its_seeds_and_other_copies() {
     let voters = |guards_copy, seeds: &[u64], others: &[DiscoveryReply]| {
-        let mut search =
-            SearchFixture::new(BootstrapSettings { admits_only_seeds: guards_copy, ..copy(BootstrapQuorum::Expected(3)) }, seeds);
+        let mut search = SearchFixture::new(
+            BootstrapSettings {
+                admits_only_seeds: guards_copy,
+                ..copy(BootstrapQuorum::Expected(3))
+            },
+            seeds,
+        );
         for other in others {
             search.paxos.handle_request(&other.from.clone().into(), &mut search.discovery, 0);
         }
@@ -307,7 +381,10 @@ fn copies_with_different_lists_share_no_ballot() {
     let mut search = SearchFixture::new(listed_copy(), &[2, 3]);
     for list in [&[2][..], &[1, 2], &[1, 2, 4], &[1, 2, 3, 4]] {
         let others = [with_list(2, list), empty(3)];
-        assert_eq!(search.voters(10_000, &others), Err(ClusterWaitReason::OtherList("n2".to_owned())));
+        assert_eq!(
+            search.voters(10_000, &others),
+            Err(ClusterWaitReason::OtherList("n2".to_owned()))
+        );
     }
     assert_eq!(search.voters(2_000, &[with_list(2, &[3, 2, 1]), empty(3)]), Ok(vec![1, 2, 3]));
 }
@@ -341,7 +418,9 @@ fn a_forced_copy_waits_for_silent_seeds_and_for_other_backups() {
 fn a_name_answers_with_all_its_addresses_of_one_family() {
     let addrs = [addr(2), addr(3), "[fd00::2]:1".to_owned(), "[fd00::3]:1".to_owned()];
     let mut search = SearchFixture::new(copy(BootstrapQuorum::Expected(3)), &[]);
-    search.discovery.set_seeds(ResolvedSeeds { resolved: vec![addrs.to_vec()], ..ResolvedSeeds::default() });
+    search
+        .discovery
+        .set_seeds(ResolvedSeeds { resolved: vec![addrs.to_vec()], ..ResolvedSeeds::default() });
     assert_eq!(search.voters(1_000, &[empty(2), empty(3)]), Ok(vec![1, 2, 3]));
 }
 
@@ -355,7 +434,11 @@ fn a_blank_server_gives_its_cluster_up_only_if_no_seed_has_its_data() {
         let mut discovery = discovery(&[2, 3]);
         for to in discovery.poll.take_due(&[addr(2), addr(3)].iter().collect(), 0) {
             assert!(!is_lost(ClusterId(7), &discovery), "an exchange has not ended");
-            discovery.record_response(&to, others.iter().find(|it| it.from.peer_addr == to).cloned(), 0);
+            discovery.record_response(
+                &to,
+                others.iter().find(|it| it.from.peer_addr == to).cloned(),
+                0,
+            );
         }
         is_lost(ClusterId(7), &discovery)
     };

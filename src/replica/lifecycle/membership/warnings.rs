@@ -1,4 +1,5 @@
-//! Logs why a server or a membership change has to wait. Conditions that clear within a few seconds are not logged.
+//! Logs why a server or a membership change has to wait. Conditions that clear within a few seconds
+//! are not logged.
 
 use std::mem::discriminant;
 
@@ -6,7 +7,8 @@ use crate::replica::action::ReplicaEvent;
 use crate::replica::output::ReplicaOutput;
 use crate::replica::wait_reason::ClusterWaitReason;
 
-/// How long a condition must last before it is logged. It is also the minimum time between warnings with different reasons.
+/// How long a condition must last before it is logged. It is also the minimum time between warnings
+/// with different reasons.
 pub(super) const WARNING_DELAY_MS: u64 = 5_000;
 /// The interval at which a warning is repeated.
 pub(super) const WARNING_REPEAT_MS: u64 = 60_000;
@@ -20,7 +22,8 @@ pub(super) struct PeriodicWarning {
     logged: Option<(ClusterWaitReason, u64)>,
 }
 
-/// The conditions that currently block a membership change, each with the time at which it will be logged. That time is `u64::MAX` once it has been logged.
+/// The conditions that currently block a membership change, each with the time at which it will be
+/// logged. That time is `u64::MAX` once it has been logged.
 #[derive(Debug, Default)]
 pub(super) struct BlockerLog(Vec<(ReplicaEvent, u64)>);
 
@@ -29,13 +32,21 @@ impl PeriodicWarning {
         self.current.as_ref().map(|(reason, _)| reason)
     }
 
-    /// Records the current reason for waiting, and returns a log event if one is due. The first event is due after `first_delay_ms`.
-    pub(super) fn update(&mut self, reason: ClusterWaitReason, first_delay_ms: u64, now_ms: u64) -> Option<ReplicaEvent> {
+    /// Records the current reason for waiting, and returns a log event if one is due. The first
+    /// event is due after `first_delay_ms`.
+    pub(super) fn update(
+        &mut self,
+        reason: ClusterWaitReason,
+        first_delay_ms: u64,
+        now_ms: u64,
+    ) -> Option<ReplicaEvent> {
         let since_ms = self.current.take().map_or(now_ms, |(_, since_ms)| since_ms);
         self.current = Some((reason.clone(), since_ms));
 
         let due_ms = match &self.logged {
-            Some((last, at_ms)) if discriminant(last) == discriminant(&reason) => at_ms + WARNING_REPEAT_MS,
+            Some((last, at_ms)) if discriminant(last) == discriminant(&reason) => {
+                at_ms + WARNING_REPEAT_MS
+            }
             Some((_, at_ms)) => at_ms + WARNING_DELAY_MS,
             None => since_ms + first_delay_ms,
         };
@@ -48,8 +59,14 @@ impl PeriodicWarning {
 }
 
 impl BlockerLog {
-    /// Replaces the tracked blockers with `present`. Logs each blocker once, after it has lasted for `WARNING_DELAY_MS`.
-    pub(super) fn update<R>(&mut self, present: Vec<ReplicaEvent>, output: &mut ReplicaOutput<R>, now_ms: u64) {
+    /// Replaces the tracked blockers with `present`. Logs each blocker once, after it has lasted
+    /// for `WARNING_DELAY_MS`.
+    pub(super) fn update<R>(
+        &mut self,
+        present: Vec<ReplicaEvent>,
+        output: &mut ReplicaOutput<R>,
+        now_ms: u64,
+    ) {
         self.0.retain(|(known, _)| present.contains(known));
         for blocker in present {
             match self.0.iter_mut().find(|(known, _)| *known == blocker) {
@@ -76,7 +93,10 @@ mod tests {
             [0, 59_999, 60_000].map(|ms| logs(ClusterWaitReason::FormerMember, ms)),
             [true, false, true]
         );
-        assert_eq!([64_999, 65_000].map(|ms| logs(ClusterWaitReason::ContactedByUnknownCluster, ms)), [false, true]);
+        assert_eq!(
+            [64_999, 65_000].map(|ms| logs(ClusterWaitReason::ContactedByUnknownCluster, ms)),
+            [false, true]
+        );
     }
 
     #[test]

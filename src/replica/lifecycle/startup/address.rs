@@ -9,14 +9,18 @@
 //!
 //! etcd ignores its `--initial-*` flags after the first start, so they may be missing or outdated.
 //!
-//! A data directory whose address belongs to another machine may be a copy. If `--initial-cluster` lists no other member, its server waits until a member contacts it at that address, or until `member update` or DNS gives it an address of its own machine. `--force-new-cluster` keeps the address.
+//! A data directory whose address belongs to another machine may be a copy. If `--initial-cluster`
+//! lists no other member, its server waits until a member contacts it at that address, or until
+//! `member update` or DNS gives it an address of its own machine. `--force-new-cluster` keeps the
+//! address.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::replica::config::AddressLocality;
-use crate::types::{Configuration, NodeId, MemberEntry, addresses, host_and_port, urls_overlap};
+use crate::types::{Configuration, MemberEntry, NodeId, addresses, host_and_port, urls_overlap};
 
-/// A function that resolves a host, and returns those of its IP addresses that belong to this machine. It returns `None` if the host does not resolve.
+/// A function that resolves a host, and returns those of its IP addresses that belong to this
+/// machine. It returns `None` if the host does not resolve.
 pub type LocalIpLookup<'a> = &'a dyn Fn(&str) -> Option<Vec<IpAddr>>;
 
 /// The settings that determine how peers reach this server.
@@ -26,7 +30,8 @@ pub struct PeerSettings {
     pub addr: String,
     /// The peer URLs to show in etcd's member list.
     pub urls: Vec<String>,
-    /// The operator has not set an address to advertise, so `addr` and `urls` are derived from the listeners.
+    /// The operator has not set an address to advertise, so `addr` and `urls` are derived from the
+    /// listeners.
     pub is_derived: bool,
     /// The TCP listeners.
     pub listeners: Vec<SocketAddr>,
@@ -37,11 +42,14 @@ pub struct PeerSettings {
 /// What a data directory has stored about this server's own peer address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoredMemberEntry {
-    /// The server's address in a Raft configuration, and its entry in etcd's member list if it has one.
+    /// The server's address in a Raft configuration, and its entry in etcd's member list if it has
+    /// one.
     Configured(String, Option<Box<MemberEntry>>),
-    /// The peer URLs from the database of an etcd with other members. Those members have dialed these URLs, so they are known to have worked.
+    /// The peer URLs from the database of an etcd with other members. Those members have dialed
+    /// these URLs, so they are known to have worked.
     EtcdPeerUrls(Vec<String>),
-    /// The peer URLs from a restore, or from a single-member etcd. No peer has dialed them, so they may be an unused default.
+    /// The peer URLs from a restore, or from a single-member etcd. No peer has dialed them, so they
+    /// may be an unused default.
     UnverifiedUrls(Vec<String>),
 }
 
@@ -50,21 +58,25 @@ pub enum StoredMemberEntry {
 pub struct AdvertisedAddress {
     /// The address that other members dial.
     pub addr: String,
-    /// The peer URLs in this server's peer info. When they change, they replace the URLs in the member list.
+    /// The peer URLs in this server's peer info. When they change, they replace the URLs in the
+    /// member list.
     pub urls: Vec<String>,
     /// Whether `addr` belongs to this machine.
     pub locality: AddressLocality,
-    /// The URLs for the member list, or `None` if they can be derived from `addr` or from the settings.
+    /// The URLs for the member list, or `None` if they can be derived from `addr` or from the
+    /// settings.
     listed_urls: Option<Vec<String>>,
     reach: AddressReach,
 }
 
-/// How strong the evidence is that an address leads to this server. The variants are ordered from weakest to strongest.
+/// How strong the evidence is that an address leads to this server. The variants are ordered from
+/// weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AddressReach {
     /// No listener of this server accepts connections for the address.
     NoListener,
-    /// A listener has the port on all interfaces, but the host is not this machine. It may be another machine, or a NAT address.
+    /// A listener has the port on all interfaces, but the host is not this machine. It may be
+    /// another machine, or a NAT address.
     Elsewhere,
     /// A listener has the port, but the host does not resolve.
     Unknown,
@@ -77,21 +89,33 @@ impl StoredMemberEntry {
     #[must_use]
     pub fn of(configuration: &Configuration, node: NodeId) -> Option<StoredMemberEntry> {
         let addr = configuration.members.get(&node)?.peer_addr.clone();
-        Some(StoredMemberEntry::Configured(addr, configuration.member_list.entry_of(node).cloned().map(Box::new)))
+        Some(StoredMemberEntry::Configured(
+            addr,
+            configuration.member_list.entry_of(node).cloned().map(Box::new),
+        ))
     }
 
-    /// Returns whether the entry comes from a Raft configuration that has only addresses other than `addr` for this server.
+    /// Returns whether the entry comes from a Raft configuration that has only addresses other than
+    /// `addr` for this server.
     pub(super) fn is_elsewhere(&self, addr: &str) -> bool {
         let StoredMemberEntry::Configured(logged, member_entry) = self else { return false };
-        logged != addr && !member_entry.as_ref().is_some_and(|member_entry| member_entry.is_at(addr))
+        logged != addr
+            && !member_entry.as_ref().is_some_and(|member_entry| member_entry.is_at(addr))
     }
 }
 
 impl PeerSettings {
-    /// Chooses the address to advertise, given what the data directory has stored about this server.
+    /// Chooses the address to advertise, given what the data directory has stored about this
+    /// server.
     #[must_use]
-    pub fn advertise(&self, stored_entry: Option<&StoredMemberEntry>, lookup: LocalIpLookup<'_>) -> AdvertisedAddress {
-        let stored = stored_entry.filter(|_| self.is_derived).and_then(|entry| self.choose_from_stored_urls(entry, lookup));
+    pub fn advertise(
+        &self,
+        stored_entry: Option<&StoredMemberEntry>,
+        lookup: LocalIpLookup<'_>,
+    ) -> AdvertisedAddress {
+        let stored = stored_entry
+            .filter(|_| self.is_derived)
+            .and_then(|entry| self.choose_from_stored_urls(entry, lookup));
         stored.unwrap_or_else(|| {
             let listed_urls = stored_entry.and_then(|entry| self.overriding_urls(entry, lookup));
             let moved = listed_urls.as_ref().and_then(|peer_urls| {
@@ -113,31 +137,47 @@ impl PeerSettings {
         })
     }
 
-    /// Chooses the best address among the stored URLs that match a listener. Returns `None` if there is no suitable one.
-    fn choose_from_stored_urls(&self, stored_entry: &StoredMemberEntry, lookup: LocalIpLookup<'_>) -> Option<AdvertisedAddress> {
+    /// Chooses the best address among the stored URLs that match a listener. Returns `None` if
+    /// there is no suitable one.
+    fn choose_from_stored_urls(
+        &self,
+        stored_entry: &StoredMemberEntry,
+        lookup: LocalIpLookup<'_>,
+    ) -> Option<AdvertisedAddress> {
         let (last, mut urls) = match stored_entry {
-            StoredMemberEntry::Configured(addr, Some(member_entry)) => (Some(addr), member_entry.peer_urls.clone()),
+            StoredMemberEntry::Configured(addr, Some(member_entry)) => {
+                (Some(addr), member_entry.peer_urls.clone())
+            }
             StoredMemberEntry::Configured(addr, None) => (Some(addr), vec![self.url_of(addr)]),
-            StoredMemberEntry::EtcdPeerUrls(urls) | StoredMemberEntry::UnverifiedUrls(urls) => (None, urls.clone()),
+            StoredMemberEntry::EtcdPeerUrls(urls) | StoredMemberEntry::UnverifiedUrls(urls) => {
+                (None, urls.clone())
+            }
         };
 
         urls.retain(|url| {
             address(url).is_some_and(|addr| self.reach(&addr, lookup) > AddressReach::NoListener)
         });
 
-        // A listener may have switched to or from TLS since the URLs were stored, so give them the current scheme.
+        // A listener may have switched to or from TLS since the URLs were stored, so give them the
+        // current scheme.
         for url in
             urls.iter_mut().filter(|url| self.urls.iter().all(|own| scheme(own) != scheme(url)))
         {
             *url = self.url_of(&address(url)?);
         }
 
-        // Prefer an address that other machines can dial, then one that surely leads here, then the one used last.
+        // Prefer an address that other machines can dial, then one that surely leads here, then the
+        // one used last.
         let as_last = |addr: &str| last.filter(|previous| previous.eq_ignore_ascii_case(addr));
         let rank = |addr: &String| {
-            (is_local_only(addr), std::cmp::Reverse(self.reach(addr, lookup)), as_last(addr).is_none())
+            (
+                is_local_only(addr),
+                std::cmp::Reverse(self.reach(addr, lookup)),
+                as_last(addr).is_none(),
+            )
         };
-        let best = addresses(&urls).min_by_key(rank).filter(|addr| !self.is_more_reachable_than(addr))?;
+        let best =
+            addresses(&urls).min_by_key(rank).filter(|addr| !self.is_more_reachable_than(addr))?;
         let reach = self.reach(&best, lookup);
         let addr = as_last(&best).cloned().unwrap_or(best);
 
@@ -150,8 +190,13 @@ impl PeerSettings {
         Some(AdvertisedAddress { addr, urls, locality, listed_urls, reach })
     }
 
-    /// Returns the stored URLs if they differ from the configured URLs and take precedence over them, as after a `member update`.
-    fn overriding_urls(&self, stored_entry: &StoredMemberEntry, lookup: LocalIpLookup<'_>) -> Option<Vec<String>> {
+    /// Returns the stored URLs if they differ from the configured URLs and take precedence over
+    /// them, as after a `member update`.
+    fn overriding_urls(
+        &self,
+        stored_entry: &StoredMemberEntry,
+        lookup: LocalIpLookup<'_>,
+    ) -> Option<Vec<String>> {
         let own = self.reach(&self.addr, lookup);
         let reach = |urls: &[String]| {
             addresses(urls)
@@ -162,7 +207,9 @@ impl PeerSettings {
 
         let (urls, overrides) = match stored_entry {
             StoredMemberEntry::Configured(_, None) => return None,
-            StoredMemberEntry::Configured(_, Some(member_entry)) => (&member_entry.peer_urls, member_entry.advertised == self.urls),
+            StoredMemberEntry::Configured(_, Some(member_entry)) => {
+                (&member_entry.peer_urls, member_entry.advertised == self.urls)
+            }
             StoredMemberEntry::EtcdPeerUrls(urls) => {
                 let has_no_address = self.is_derived && is_local_only(&self.addr);
                 (urls, has_no_address || urls_overlap(urls, &self.urls) || reach(urls) >= Some(own))
@@ -185,7 +232,8 @@ impl PeerSettings {
             None if !ip.is_loopback() => AddressReach::Unknown,
             _ => AddressReach::NoListener,
         };
-        let listeners = self.listeners.iter().filter(|listener| listener.port() == port && port != 0);
+        let listeners =
+            self.listeners.iter().filter(|listener| listener.port() == port && port != 0);
         listeners.map(|listener| through(listener.ip())).max().unwrap_or(AddressReach::NoListener)
     }
 
@@ -194,9 +242,11 @@ impl PeerSettings {
         is_local_only(addr) && !is_local_only(&self.addr)
     }
 
-    /// Returns the configured URL that has the address `addr`, or else builds a URL for `addr` with the configured scheme.
+    /// Returns the configured URL that has the address `addr`, or else builds a URL for `addr` with
+    /// the configured scheme.
     fn url_of(&self, addr: &str) -> String {
-        let own = self.urls.iter().find(|url| address(url).is_some_and(|candidate| candidate == addr));
+        let own =
+            self.urls.iter().find(|url| address(url).is_some_and(|candidate| candidate == addr));
         let is_tls = self.urls.first().is_some_and(|url| scheme(url).ends_with('s'));
         let (kind, rest) = addr.split_once("://").unwrap_or(("http", addr));
         own.cloned().unwrap_or_else(|| format!("{kind}{}://{rest}", if is_tls { "s" } else { "" }))
@@ -210,14 +260,17 @@ impl AdvertisedAddress {
         self.reach == AddressReach::Here
     }
 
-    /// Returns whether a running server must restart to advertise `next`, because `next` leads to this server and the current address does not. That happens when `member update` has caught up with a move, or when DNS has done so for a server that `may_be_copy`.
+    /// Returns whether a running server must restart to advertise `next`, because `next` leads to
+    /// this server and the current address does not. That happens when `member update` has caught
+    /// up with a move, or when DNS has done so for a server that `may_be_copy`.
     #[must_use]
     pub fn needs_restart_for(&self, next: &AdvertisedAddress, may_be_copy: bool) -> bool {
         let differs = self.addr != next.addr || may_be_copy;
         differs && !self.leads_here() && next.leads_here()
     }
 
-    /// Returns the member entry that a new cluster must store so that later starts choose the same address, or `None` if no entry is needed.
+    /// Returns the member entry that a new cluster must store so that later starts choose the same
+    /// address, or `None` if no entry is needed.
     pub(super) fn member_entry(&self, NodeId(node): NodeId) -> Option<MemberEntry> {
         Some(MemberEntry::for_initial_member(node, self.listed_urls.clone()?, self.urls.clone()))
     }
@@ -240,8 +293,8 @@ fn is_local_only(addr: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use StoredMemberEntry::{EtcdPeerUrls, Configured, UnverifiedUrls};
-    use AddressLocality::{StoredForeign, Foreign, Local, Unknown};
+    use AddressLocality::{Foreign, Local, StoredForeign, Unknown};
+    use StoredMemberEntry::{Configured, EtcdPeerUrls, UnverifiedUrls};
 
     /// Simulates a machine with the loopback address and 10.0.0.1, whose host name is `here`.
     fn lookup(host: &str) -> Option<Vec<IpAddr>> {
@@ -275,7 +328,8 @@ mod tests {
     }
 
     fn updated(from: &str, to: &str) -> StoredMemberEntry {
-        let member_entry = MemberEntry { peer_urls: urls(to), advertised: urls(from), ..MemberEntry::default() };
+        let member_entry =
+            MemberEntry { peer_urls: urls(to), advertised: urls(from), ..MemberEntry::default() };
         Configured(from.to_owned(), Some(member_entry.into()))
     }
 
@@ -307,10 +361,19 @@ mod tests {
         ] {
             let settings = settings(listeners, given);
             let chosen = settings.advertise(Some(&stored_entry), &lookup);
-            assert_eq!((&*chosen.addr, chosen.locality), (addr, locality), "{given:?} {stored_entry:?}");
-            let kept = Configured(chosen.addr.clone(), chosen.member_entry(NodeId(1)).map(Box::new));
+            assert_eq!(
+                (&*chosen.addr, chosen.locality),
+                (addr, locality),
+                "{given:?} {stored_entry:?}"
+            );
+            let kept =
+                Configured(chosen.addr.clone(), chosen.member_entry(NodeId(1)).map(Box::new));
             let again = settings.advertise(Some(&kept), &lookup);
-            assert_eq!((again.addr, again.listed_urls), (chosen.addr, chosen.listed_urls), "{stored_entry:?}");
+            assert_eq!(
+                (again.addr, again.listed_urls),
+                (chosen.addr, chosen.listed_urls),
+                "{stored_entry:?}"
+            );
         }
     }
 
@@ -330,6 +393,9 @@ mod tests {
     fn only_an_address_that_leads_elsewhere_yields_to_one_that_leads_here() {
         let at = |addr| settings("0.0.0.0:1", None).advertise(Some(&logged(addr)), &lookup);
         let moves = [("old:1", "here:1"), ("old:1", "there:1"), ("10.0.0.1:1", "here:1")];
-        assert_eq!(moves.map(|(from, to)| at(from).needs_restart_for(&at(to), true)), [true, false, false]);
+        assert_eq!(
+            moves.map(|(from, to)| at(from).needs_restart_for(&at(to), true)),
+            [true, false, false]
+        );
     }
 }

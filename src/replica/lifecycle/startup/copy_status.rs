@@ -1,4 +1,5 @@
-//! Decides, once per start, whether a data directory may be a copy of another member's. The result limits which servers this server contacts.
+//! Decides, once per start, whether a data directory may be a copy of another member's. The result
+//! limits which servers this server contacts.
 //!
 //! | status | the replica dials | a forced recovery asks | a server with corrupt data asks |
 //! |---|---|---|---|
@@ -6,19 +7,31 @@
 //! | `Unproven` | those members, once one has reached it | those members | those members, once one has reached it |
 //! | `Moved` | the servers that gossip finds | only its seeds | those members, with its new address |
 //!
-//! A server with an unproven address still asks the members before a forced recovery, because that request changes nothing on them. Without it, a member behind NAT could replace a cluster that works. A heal request does change the membership, and the leader can recognize a copy only by its address (`lifecycle/membership/reconfiguration/admission.rs`). An unproven copy has the address of its original, so it must wait.
+//! A server with an unproven address still asks the members before a forced recovery, because that
+//! request changes nothing on them. Without it, a member behind NAT could replace a cluster that
+//! works. A heal request does change the membership, and the leader can recognize a copy only by
+//! its address (`lifecycle/membership/reconfiguration/admission.rs`). An unproven copy has the
+//! address of its original, so it must wait.
 
 use super::address::{AdvertisedAddress, StoredMemberEntry};
 use super::table::StartOptions;
 use crate::replica::config::{AddressLocality, CopyStatus};
 
 impl CopyStatus {
-    /// Determines whether the directory may be a copy, from the advertised address and the member entry in its files.
-    pub(super) fn of(advertised: &AdvertisedAddress, stored_entry: Option<&StoredMemberEntry>, options: &StartOptions) -> Self {
-        let is_logged_elsewhere = stored_entry.is_some_and(|entry| entry.is_elsewhere(&advertised.addr));
-        let has_moved = is_logged_elsewhere || advertised.locality == AddressLocality::StoredForeign;
+    /// Determines whether the directory may be a copy, from the advertised address and the member
+    /// entry in its files.
+    pub(super) fn of(
+        advertised: &AdvertisedAddress,
+        stored_entry: Option<&StoredMemberEntry>,
+        options: &StartOptions,
+    ) -> Self {
+        let is_logged_elsewhere =
+            stored_entry.is_some_and(|entry| entry.is_elsewhere(&advertised.addr));
+        let has_moved =
+            is_logged_elsewhere || advertised.locality == AddressLocality::StoredForeign;
 
-        // Only a server without seeds counts as unproven. With seeds, a copy would reach the members anyway.
+        // Only a server without seeds counts as unproven. With seeds, a copy would reach the
+        // members anyway.
         let has_seeds = options.seeds.iter().any(|seed| *seed != advertised.addr);
         let is_unproven = advertised.locality != AddressLocality::Local && !has_seeds;
 
@@ -37,11 +50,11 @@ mod tests {
     use std::net::IpAddr;
 
     use super::*;
-    use crate::replica::seeds::ResolvedSeeds;
     use crate::replica::lifecycle::startup::healing::HealRequester;
     use crate::replica::lifecycle::startup::{EffectiveSettings, MemberSettings, PeerSettings};
+    use crate::replica::seeds::ResolvedSeeds;
     use crate::storage::ReadableMetadata;
-    use crate::types::{NodeId, MemberEntry, AdaptiveTiming};
+    use crate::types::{AdaptiveTiming, MemberEntry, NodeId};
     use CopyStatus::{Accepted, InPlace, Moved, Unproven};
 
     /// Simulates a machine to which only the host name `here` belongs.
@@ -49,7 +62,8 @@ mod tests {
         (host != "unknown").then(|| Vec::from_iter((host == "here").then(|| [10, 0, 0, 1].into())))
     }
 
-    /// Returns the start options of a server that listens on all interfaces. `given` is the address that its flags advertise, if any.
+    /// Returns the start options of a server that listens on all interfaces. `given` is the address
+    /// that its flags advertise, if any.
     fn start_options(given: Option<&str>, seeds: &[&str]) -> StartOptions {
         let addr = given.unwrap_or("127.0.0.1:1");
         let peers = PeerSettings {
@@ -84,7 +98,8 @@ mod tests {
 
     /// Returns the stored member entry after `etcdctl member update` has changed its address.
     fn updated(from: &str, to: &str) -> Option<StoredMemberEntry> {
-        let member_entry = MemberEntry { peer_urls: urls(to), advertised: urls(from), ..MemberEntry::default() };
+        let member_entry =
+            MemberEntry { peer_urls: urls(to), advertised: urls(from), ..MemberEntry::default() };
         Some(StoredMemberEntry::Configured(from.to_owned(), Some(member_entry.into())))
     }
 
@@ -114,11 +129,19 @@ mod tests {
         ] {
             let mut options = start_options(given, seeds);
             let advertised = options.peers.advertise(stored_entry.as_ref(), &lookup);
-            assert_eq!(CopyStatus::of(&advertised, stored_entry.as_ref(), &options), expected, "{case}");
+            assert_eq!(
+                CopyStatus::of(&advertised, stored_entry.as_ref(), &options),
+                expected,
+                "{case}"
+            );
 
             options.settings.membership.confirm_moves = false;
             let expected = if expected == Moved { Accepted } else { InPlace };
-            assert_eq!(CopyStatus::of(&advertised, stored_entry.as_ref(), &options), expected, "{case}");
+            assert_eq!(
+                CopyStatus::of(&advertised, stored_entry.as_ref(), &options),
+                expected,
+                "{case}"
+            );
         }
     }
 

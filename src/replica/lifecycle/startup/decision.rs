@@ -1,22 +1,25 @@
-//! Reads a data directory, and decides on the next step of a start and on the address to advertise. A start executes that decision, and `mokv doctor` prints it.
+//! Reads a data directory, and decides on the next step of a start and on the address to advertise.
+//! A start executes that decision, and `mokv doctor` prints it.
 
 use std::io;
 
-use super::address::{AdvertisedAddress, StoredMemberEntry, LocalIpLookup};
-use super::directory::files::{DurableFileOps, EtcdMember, DataDirFiles, FolderDisk, join};
+use super::address::{AdvertisedAddress, LocalIpLookup, StoredMemberEntry};
+use super::directory::files::{DataDirFiles, DurableFileOps, EtcdMember, FolderDisk, join};
 use super::directory::layout::{MemberDir, is_data_file};
-use super::legacy;
-use super::error::StartError;
 use super::directory::state::DataDirScan;
+use super::error::StartError;
+use super::legacy;
 use super::table::{self, StartOptions, StartStep};
 use crate::replica::config::CopyStatus;
-use crate::storage::{BLOCK_BYTES, RecoveredState, RecoveryError, DurableStorage, read_metadata};
+use crate::storage::{BLOCK_BYTES, DurableStorage, RecoveredState, RecoveryError, read_metadata};
 use crate::types::{Configuration, StoredLogSummary};
 
-/// The disk space that an initial member needs in addition to its data: for marker files, the Paxos state and a longer snapshot header.
+/// The disk space that an initial member needs in addition to its data: for marker files, the Paxos
+/// state and a longer snapshot header.
 const BOOTSTRAP_OVERHEAD_BYTES: u64 = 16 * BLOCK_BYTES as u64;
 
-/// The result of recovering the log and snapshot files. `Ok(None)` means that there are none, or that they were not read.
+/// The result of recovering the log and snapshot files. `Ok(None)` means that there are none, or
+/// that they were not read.
 pub(super) type LogRecoveryResult = Result<Option<RecoveredState<StoredLogSummary>>, RecoveryError>;
 
 /// The next step of a start, with everything that was read from disk to decide on it.
@@ -28,7 +31,8 @@ pub struct StartDecision {
     pub step: StartStep,
     /// What the directory has stored about this server's own address.
     pub stored_entry: Option<StoredMemberEntry>,
-    /// The address to advertise. It is final unless the step only [finishes earlier work](StartStep::is_preliminary).
+    /// The address to advertise. It is final unless the step only [finishes earlier
+    /// work](StartStep::is_preliminary).
     pub advertised: AdvertisedAddress,
     /// Whether the directory may be a copy of another member's.
     pub(super) copy_status: CopyStatus,
@@ -41,14 +45,21 @@ impl StartDecision {
     ///
     /// # Errors
     /// When a folder, a marker file or a file of etcd cannot be read.
-    pub fn read(files: &impl DataDirFiles, options: &StartOptions, lookup: LocalIpLookup<'_>) -> io::Result<StartDecision> {
+    pub fn read(
+        files: &impl DataDirFiles,
+        options: &StartOptions,
+        lookup: LocalIpLookup<'_>,
+    ) -> io::Result<StartDecision> {
         let state = DataDirScan::read(files, options.preferred_member_dir())?;
         let step = next_step(&state, options);
 
         let mut log = Ok(None);
         let stored_entry = match step {
             StartStep::Open | StartStep::Force => {
-                log = DurableStorage::open(&FolderDisk(files, state.member_dir.relative_path()), options.segment_bytes);
+                log = DurableStorage::open(
+                    &FolderDisk(files, state.member_dir.relative_path()),
+                    options.segment_bytes,
+                );
                 stored_member_entry(files, &state, &log)?
             }
             StartStep::Import if state.etcd_member.is_none() => {
@@ -69,8 +80,13 @@ pub fn next_step(dir: &DataDirScan, options: &StartOptions) -> StartStep {
     legacy::step(dir, options).unwrap_or_else(|| table::next_step(dir, options))
 }
 
-/// Returns this server's member entry from its own files. If they have none, uses the quarantined files that it is replacing, or etcd's database.
-fn stored_member_entry(files: &impl DataDirFiles, state: &DataDirScan, log: &LogRecoveryResult) -> io::Result<Option<StoredMemberEntry>> {
+/// Returns this server's member entry from its own files. If they have none, uses the quarantined
+/// files that it is replacing, or etcd's database.
+fn stored_member_entry(
+    files: &impl DataDirFiles,
+    state: &DataDirScan,
+    log: &LogRecoveryResult,
+) -> io::Result<Option<StoredMemberEntry>> {
     let salvaged = |dir: &str| {
         let found = read_metadata(&FolderDisk(files, dir)).ok()?;
         StoredMemberEntry::of(&found.configuration, found.node?)
@@ -80,27 +96,35 @@ fn stored_member_entry(files: &impl DataDirFiles, state: &DataDirScan, log: &Log
         Ok(Some(log)) => {
             let entry = log.entries.configurations().last();
             let logged = entry.and_then(|entry| Configuration::decode(entry.body()).ok());
-            let latest = logged.as_ref().or(log.snapshot.as_ref().map(|snapshot| &snapshot.configuration));
+            let latest =
+                logged.as_ref().or(log.snapshot.as_ref().map(|snapshot| &snapshot.configuration));
             latest.and_then(|configuration| StoredMemberEntry::of(configuration, log.identity.node))
         }
         Err(error) if error.is_corruption() => salvaged(state.member_dir.relative_path()),
         Ok(None) | Err(_) => None,
     };
 
-    let stored_entry = own.or_else(|| state.awaited_quarantines.iter().find_map(|dir| salvaged(dir)));
+    let stored_entry =
+        own.or_else(|| state.awaited_quarantines.iter().find_map(|dir| salvaged(dir)));
     let has_cluster = state.identity.is_some_and(|identity| identity.cluster.is_some());
     if stored_entry.is_none() && has_cluster && state.member_dir == MemberDir::EtcdSubdir {
-        // The server missed the freeze in a migration from etcd, and is not in the new cluster's configuration yet. Only etcd's database has its address.
+        // The server missed the freeze in a migration from etcd, and is not in the new cluster's
+        // configuration yet. Only etcd's database has its address.
         return Ok(files.etcd_member()?.map(entry_from_etcd));
     }
     Ok(stored_entry)
 }
 
 fn entry_from_etcd(EtcdMember { urls, others, .. }: EtcdMember) -> StoredMemberEntry {
-    if others.is_empty() { StoredMemberEntry::UnverifiedUrls(urls) } else { StoredMemberEntry::EtcdPeerUrls(urls) }
+    if others.is_empty() {
+        StoredMemberEntry::UnverifiedUrls(urls)
+    } else {
+        StoredMemberEntry::EtcdPeerUrls(urls)
+    }
 }
 
-/// Returns the free disk space that an import from etcd needs, given the size of its snapshot and the number of voters that etcd lists.
+/// Returns the free disk space that an import from etcd needs, given the size of its snapshot and
+/// the number of voters that etcd lists.
 #[must_use]
 pub fn import_bytes(snapshot_bytes: u64, listed: usize, options: &StartOptions) -> u64 {
     let copies = if options.bootstraps_alone(listed) { 1 } else { 2 };
@@ -109,8 +133,13 @@ pub fn import_bytes(snapshot_bytes: u64, listed: usize, options: &StartOptions) 
 
 /// Checks that there is enough free space to write the restored data in `dir` a second time.
 ///
-/// An initial member must rewrite that data once the cluster is chosen. By then it has voted, and etcd can no longer start on this directory, so a lack of space must be detected earlier.
-pub(super) fn check_space(files: &impl DataDirFiles, dir: &str, options: &StartOptions) -> Result<(), StartError> {
+/// An initial member must rewrite that data once the cluster is chosen. By then it has voted, and
+/// etcd can no longer start on this directory, so a lack of space must be detected earlier.
+pub(super) fn check_space(
+    files: &impl DataDirFiles,
+    dir: &str,
+    options: &StartOptions,
+) -> Result<(), StartError> {
     let names = files.names(dir)?.into_iter().filter(|name| is_data_file(name));
     let copy_bytes: u64 =
         names.map(|name| files.len_bytes(&join(dir, &name))).sum::<io::Result<_>>()?;

@@ -33,11 +33,14 @@ pub enum StartRemedy {
     RestoreAgain,
     /// Add the member again, and empty its directory.
     Rejoin,
-    /// The member is fenced. Either add it again with an empty directory, or stop the cluster that replaced its own and run `mokv resume`.
+    /// The member is fenced. Either add it again with an empty directory, or stop the cluster that
+    /// replaced its own and run `mokv resume`.
     RejoinOrResume,
-    /// Just start again. The rejected `force-new-cluster` is recorded, and the next start ignores it.
+    /// Just start again. The rejected `force-new-cluster` is recorded, and the next start ignores
+    /// it.
     RestartWithoutForce,
-    /// If the other members are serving, empty the directory. Otherwise salvage the data in this folder, and restore the result.
+    /// If the other members are serving, empty the directory. Otherwise salvage the data in this
+    /// folder, and restore the result.
     Salvage(String),
 }
 
@@ -82,7 +85,11 @@ impl StartError {
             "to keep those writes, move {of_mokv} out of it and import again; to keep the data of \
              mokv, move {of_etcd} out of it"
         );
-        StartError::new(format!("etcd has written to {dir} since the import"), fix, StartRemedy::KeepOne)
+        StartError::new(
+            format!("etcd has written to {dir} since the import"),
+            fix,
+            StartRemedy::KeepOne,
+        )
     }
 
     pub(super) fn used_by_etcd(dir: &str) -> StartError {
@@ -113,7 +120,8 @@ impl StartError {
     }
 
     pub(super) fn fenced(text: &str) -> StartError {
-        // The marker file is empty if the disk was full when it was written, so fall back to the general advice.
+        // The marker file is empty if the disk was full when it was written, so fall back to the
+        // general advice.
         let cause = if text.is_empty() { FENCED_REMEDY } else { text };
         StartError { cause: cause.to_owned(), fix: None, remedy: StartRemedy::RejoinOrResume }
     }
@@ -151,7 +159,11 @@ impl StartError {
 
     pub(super) fn force_not_needed(name: &str, finding: &str) -> StartError {
         let cause = format!("force-new-cluster: the member {name:?} {finding}");
-        StartError::new(cause, "remove the setting, or stop the other members", StartRemedy::RestartWithoutForce)
+        StartError::new(
+            cause,
+            "remove the setting, or stop the other members",
+            StartRemedy::RestartWithoutForce,
+        )
     }
 
     pub(super) fn fenced_by_peer(name: &str, finding: &str) -> StartError {
@@ -159,7 +171,8 @@ impl StartError {
         StartError::fenced(&format!("{cause}. {FENCED_REMEDY}"))
     }
 
-    /// Turns this error into one that fences the member. It is used for a directory at a new address, which may be a copy and could evict the original member if it ran.
+    /// Turns this error into one that fences the member. It is used for a directory at a new
+    /// address, which may be a copy and could evict the original member if it ran.
     pub(super) fn into_fenced_copy(self) -> StartError {
         let fix = "This directory may be a copy; if the member has moved here, run `mokv resume`";
         StartError::fenced(&format!("{}. {fix}", self.cause))
@@ -179,7 +192,10 @@ impl StartError {
 
     /// Returns the error for corruption that the server found while it was running.
     pub(super) fn corrupt(finding: &str, member_dir: MemberDir) -> StartError {
-        StartError { remedy: StartRemedy::Salvage(member_dir.relative_path().to_owned()), ..StartError::failed(finding) }
+        StartError {
+            remedy: StartRemedy::Salvage(member_dir.relative_path().to_owned()),
+            ..StartError::failed(finding)
+        }
     }
 
     pub(super) fn from_rebuild_error(error: &RebuildError, member_dir: MemberDir) -> StartError {
@@ -191,12 +207,17 @@ impl StartError {
         }
     }
 
-    /// Returns the error for files in `member_dir` that cannot be recovered, with the remedy that suits the cause.
+    /// Returns the error for files in `member_dir` that cannot be recovered, with the remedy that
+    /// suits the cause.
     pub(super) fn from_recovery_error(error: &RecoveryError, member_dir: MemberDir) -> StartError {
         let remedy = match error {
             RecoveryError::Version { .. } | RecoveryError::Format { .. } => StartRemedy::Upgrade,
-            RecoveryError::Foreign { .. } => StartRemedy::Salvage(member_dir.relative_path().to_owned()),
-            _ if error.is_corruption() => StartRemedy::Salvage(member_dir.relative_path().to_owned()),
+            RecoveryError::Foreign { .. } => {
+                StartRemedy::Salvage(member_dir.relative_path().to_owned())
+            }
+            _ if error.is_corruption() => {
+                StartRemedy::Salvage(member_dir.relative_path().to_owned())
+            }
             _ => StartRemedy::Retry,
         };
         StartError { remedy, ..StartError::failed(error) }

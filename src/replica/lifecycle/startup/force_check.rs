@@ -1,12 +1,20 @@
 //! Checks, before a forced recovery, that the other members no longer have a working cluster.
 //!
-//! Every response counts, even if its sender stops responding later. Meanwhile this server responds as a member, so that servers whose disks were emptied do not bootstrap a new cluster.
+//! Every response counts, even if its sender stops responding later. Meanwhile this server responds
+//! as a member, so that servers whose disks were emptied do not bootstrap a new cluster.
 //!
-//! If several members are forced at the same time, the one with the newest log proceeds. The others wait for its decision, because it may still find that the cluster works. If they had stopped for good by then, that cluster could lack its majority.
+//! If several members are forced at the same time, the one with the newest log proceeds. The others
+//! wait for its decision, because it may still find that the cluster works. If they had stopped for
+//! good by then, that cluster could lack its majority.
 //!
-//! `mokv recover` has stricter rules, and a member that fails them keeps running in its old cluster (`membership/recovery.rs`).
+//! `mokv recover` has stricter rules, and a member that fails them keeps running in its old cluster
+//! (`membership/recovery.rs`).
 //!
-//! A rejection marks `force-new-cluster` as spent, so that a later restart cannot force a cluster by surprise. At later starts, a member whose cluster works runs normally. A member is fenced if a peer was forced, or if the competing member that it waits for is silent for 30 s. A directory at a new address may be a copy, so it is fenced until `mokv resume` whenever a peer's response blocks the recovery.
+//! A rejection marks `force-new-cluster` as spent, so that a later restart cannot force a cluster
+//! by surprise. At later starts, a member whose cluster works runs normally. A member is fenced if
+//! a peer was forced, or if the competing member that it waits for is silent for 30 s. A directory
+//! at a new address may be a copy, so it is fenced until `mokv resume` whenever a peer's response
+//! blocks the recovery.
 
 use std::collections::BTreeSet;
 
@@ -19,24 +27,29 @@ use super::directory::layout::MemberDir;
 use super::error::{StartError, StartRemedy};
 use super::table::StartOptions;
 use crate::replica::config::CopyStatus;
-use crate::replica::lifecycle::membership::recovery::{MemberLog, RecoveryBlocker, SurvivorStates, RECOVERY_POLL_MS, serves_other_cluster};
+use crate::replica::lifecycle::membership::recovery::{
+    MemberLog, RECOVERY_POLL_MS, RecoveryBlocker, SurvivorStates, serves_other_cluster,
+};
 use crate::replica::seeds::ResolvedSeeds;
 use crate::storage::{RecoveredState, read_metadata};
 use crate::types::{
-    Configuration, Index, LogEnd, JoinedState, NodeId, PredecessorLog, ServerDescription, LifecycleState,
-    DiscoveryReply, DiscoveryRequest, StoredLogSummary, Term,
+    Configuration, DiscoveryReply, DiscoveryRequest, Index, JoinedState, LifecycleState, LogEnd,
+    NodeId, PredecessorLog, ServerDescription, StoredLogSummary, Term,
 };
 
-/// A competing member that has been silent for this long is assumed to have forced its new cluster. If its recovery had been rejected, its supervisor would have restarted it within this time.
+/// A competing member that has been silent for this long is assumed to have forced its new cluster.
+/// If its recovery had been rejected, its supervisor would have restarted it within this time.
 const COMPETITOR_SILENCE_MS: u64 = 30_000;
 
-/// The poll of the other members that precedes a forced recovery. The recovery proceeds unless a response blocks it.
+/// The poll of the other members that precedes a forced recovery. The recovery proceeds unless a
+/// response blocks it.
 #[derive(Debug)]
 pub(super) struct ForceCheck {
     pub(super) member_dir: MemberDir,
     pub(super) log: RecoveredState<StoredLogSummary>,
     pub(super) configuration: Configuration,
-    /// The ids of this member and the position of its last log entry, which the new cluster records as its predecessor.
+    /// The ids of this member and the position of its last log entry, which the new cluster records
+    /// as its predecessor.
     pub(super) last: PredecessorLog,
     own: ServerDescription,
     state: JoinedState,
@@ -47,24 +60,28 @@ pub(super) struct ForceCheck {
     /// The members that have responded, and are not attempting a forced recovery themselves.
     running: BTreeSet<NodeId>,
     competitors: Option<CompetingMembers>,
-    /// The collected responses, if `mokv recover` has ordered this recovery. `None` for `force-new-cluster`.
+    /// The collected responses, if `mokv recover` has ordered this recovery. `None` for
+    /// `force-new-cluster`.
     survivors: Option<SurvivorStates>,
     error: Option<StartError>,
     end_ms: Option<u64>,
 }
 
-/// The other members that are attempting a forced recovery too, and whose logs are at least as new as this member's. They take precedence.
+/// The other members that are attempting a forced recovery too, and whose logs are at least as new
+/// as this member's. They take precedence.
 #[derive(Debug, Default)]
 struct CompetingMembers {
     ids: BTreeSet<NodeId>,
     /// The name of the competing member that responded last.
     name: String,
-    /// The time of the first evaluation after that member's response. Their silence is measured from here.
+    /// The time of the first evaluation after that member's response. Their silence is measured
+    /// from here.
     heard_ms: Option<u64>,
 }
 
 impl ForceCheck {
-    /// Starts the check for the member in the directory that the decision describes. Returns `None` if that server has no cluster.
+    /// Starts the check for the member in the directory that the decision describes. Returns `None`
+    /// if that server has no cluster.
     pub(super) fn new(
         files: &impl DataDirFiles,
         StartDecision { state, advertised, copy_status, log, .. }: StartDecision,
@@ -79,7 +96,8 @@ impl ForceCheck {
 
         let last = log.last();
         let (Index(index), Term(term)) = last.ok_or_else(StartError::nothing_to_force)?;
-        // The revision is known only once the log is applied, so it is filled in when the new cluster is staged.
+        // The revision is known only once the log is applied, so it is filled in when the new
+        // cluster is staged.
         let last = PredecessorLog { cluster: cluster.0, node: id.0, index, term, revision: 0 };
         let own_log = MemberLog { cluster: cluster.0, node: id.0, end: LogEnd { term, index } };
         if options.recovery.is_some_and(|order| order.log != own_log) {
@@ -91,7 +109,8 @@ impl ForceCheck {
         let others = configuration.members.iter().filter(|(other, _)| **other != id && !has_moved);
         let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
 
-        // Report no backup hash, so that a restored server does not take this cluster for the one created from its backup, and join it.
+        // Report no backup hash, so that a restored server does not take this cluster for the one
+        // created from its backup, and join it.
         let state = JoinedState {
             origin: 0,
             forcing: Some(last),
@@ -125,7 +144,11 @@ impl ForceCheck {
         DiscoveryReply::from(self.describe()).into_bytes()
     }
 
-    pub(super) fn requests(&mut self, resolved: &ResolvedSeeds, now_ms: u64) -> Vec<(String, Bytes)> {
+    pub(super) fn requests(
+        &mut self,
+        resolved: &ResolvedSeeds,
+        now_ms: u64,
+    ) -> Vec<(String, Bytes)> {
         let is_alone = resolved.unresolved.is_empty() && resolved.addrs().is_empty();
         self.end_ms.get_or_insert(now_ms + if is_alone { 0 } else { RECOVERY_POLL_MS });
         if self.is_decided() {
@@ -159,7 +182,8 @@ impl ForceCheck {
         if is_running {
             self.running.insert(server.id);
         }
-        let was_competitor = self.competitors.as_ref().is_some_and(|group| group.ids.contains(&server.id));
+        let was_competitor =
+            self.competitors.as_ref().is_some_and(|group| group.ids.contains(&server.id));
 
         let name = &server.name;
         let voters = &self.configuration.voters;
@@ -174,31 +198,51 @@ impl ForceCheck {
             competitors.heard_ms = None;
             return;
         } else if is_member && (other.has_leader || has_majority) {
-            StartError::force_not_needed(name, "has a leader or can elect one, so the cluster works")
+            StartError::force_not_needed(
+                name,
+                "has a leader or can elect one, so the cluster works",
+            )
         } else if is_running && was_competitor {
-            StartError::force_not_needed(name, "has all that this one has, and was not forced after all")
+            StartError::force_not_needed(
+                name,
+                "has all that this one has, and was not forced after all",
+            )
         } else if serves_other_cluster(server, own, &self.configuration) {
-            StartError::force_not_needed(name, "serves another cluster, and this would be a second one")
+            StartError::force_not_needed(
+                name,
+                "serves another cluster, and this would be a second one",
+            )
         } else {
             return;
         };
 
-        // Never overwrite the finding that the cluster works. It will also make the other members' forced recoveries fail, so they are no reason to fence this member.
-        if self.error.as_ref().is_none_or(|earlier| earlier.remedy != StartRemedy::RestartWithoutForce) {
+        // Never overwrite the finding that the cluster works. It will also make the other members'
+        // forced recoveries fail, so they are no reason to fence this member.
+        if self
+            .error
+            .as_ref()
+            .is_none_or(|earlier| earlier.remedy != StartRemedy::RestartWithoutForce)
+        {
             self.error = Some(error);
         }
     }
 
-    /// Evaluates the responses so far. Returns an error if they block the forced recovery, and otherwise marks it as decided once the polling period is over.
+    /// Evaluates the responses so far. Returns an error if they block the forced recovery, and
+    /// otherwise marks it as decided once the polling period is over.
     pub(super) fn evaluate(&mut self, now_ms: u64) -> Result<(), StartError> {
         if let Some(survivors) = &self.survivors {
-            survivors.evaluate(&self.describe(), &self.configuration).map_err(StartError::failed)?;
+            survivors
+                .evaluate(&self.describe(), &self.configuration)
+                .map_err(StartError::failed)?;
         }
 
         let is_over = self.end_ms.is_some_and(|end_ms| now_ms >= end_ms);
-        let error = self.error.take_if(|blocker| is_over || blocker.remedy == StartRemedy::RestartWithoutForce);
+        let error = self
+            .error
+            .take_if(|blocker| is_over || blocker.remedy == StartRemedy::RestartWithoutForce);
         if let Some(error) = error.or_else(|| self.competitors.as_mut()?.poll_error(now_ms)) {
-            // Fence a moved directory even without `confirm-moves`. It may be a copy for a recovery drill, which must not go on to run as the original member.
+            // Fence a moved directory even without `confirm-moves`. It may be a copy for a recovery
+            // drill, which must not go on to run as the original member.
             let has_moved = matches!(self.copy_status, CopyStatus::Moved | CopyStatus::Accepted);
             return Err(if has_moved { error.into_fenced_copy() } else { error });
         }
@@ -215,7 +259,9 @@ impl ForceCheck {
 }
 
 impl CompetingMembers {
-    /// Returns the error that fences this member, once the competing members have been silent for too long. One of them may then be serving a new cluster behind a partition, so this member must neither force another cluster nor continue in the old one.
+    /// Returns the error that fences this member, once the competing members have been silent for
+    /// too long. One of them may then be serving a new cluster behind a partition, so this member
+    /// must neither force another cluster nor continue in the old one.
     fn poll_error(&mut self, now_ms: u64) -> Option<StartError> {
         let is_silent = now_ms >= *self.heard_ms.get_or_insert(now_ms) + COMPETITOR_SILENCE_MS;
         let finding = "is being forced too, and has all that this one has";

@@ -1,8 +1,16 @@
-//! Asks the cluster whether a server with corrupt data may *heal*: quarantine its files, and copy the data from the other members.
+//! Asks the cluster whether a server with corrupt data may *heal*: quarantine its files, and copy
+//! the data from the other members.
 //!
-//! The corrupt files may be the last copy of the data. So if no leader responds within `heal-timeout`, the server gives up and changes nothing. Each response that the request is pending, as while another member heals, restarts that timeout, up to twenty timeouts in all. A server that has the address of no other member gives up after 2 s. A server that may be a copy with the address of its original first waits until another server [reaches it](super::copy_status).
+//! The corrupt files may be the last copy of the data. So if no leader responds within
+//! `heal-timeout`, the server gives up and changes nothing. Each response that the request is
+//! pending, as while another member heals, restarts that timeout, up to twenty timeouts in all. A
+//! server that has the address of no other member gives up after 2 s. A server that may be a copy
+//! with the address of its original first waits until another server [reaches
+//! it](super::copy_status).
 //!
-//! A server that gives up exits with code 1 if it found the corruption at its start, and with 74 if it found it later. It also exits with 74, and keeps its quarantined files, if the disk fills up while it copies the data.
+//! A server that gives up exits with code 1 if it found the corruption at its start, and with 74 if
+//! it found it later. It also exits with 74, and keeps its quarantined files, if the disk fills up
+//! while it copies the data.
 
 use std::collections::BTreeSet;
 
@@ -10,28 +18,34 @@ use bytes::Bytes;
 
 use super::address::AdvertisedAddress;
 use super::table::StartOptions;
-use crate::replica::config::{MAX_MEMBERS, CopyStatus};
+use crate::replica::config::{CopyStatus, MAX_MEMBERS};
 use crate::replica::seeds::ResolvedSeeds;
-use crate::storage::{ServerIdentity, ReadableMetadata};
-use crate::types::{ClusterId, StoreFormat, HealDecision, HealReply, HealRequest, NodeId};
+use crate::storage::{ReadableMetadata, ServerIdentity};
+use crate::types::{ClusterId, HealDecision, HealReply, HealRequest, NodeId, StoreFormat};
 
-/// How long a server that has no address of another server waits for a member's gossip, before it gives up healing.
+/// How long a server that has no address of another server waits for a member's gossip, before it
+/// gives up healing.
 const NO_PEERS_TIMEOUT_MS: u64 = 2_000;
-/// Each pending response from the leader restarts the heal timeout. The total wait is limited to this many timeouts.
+/// Each pending response from the leader restarts the heal timeout. The total wait is limited to
+/// this many timeouts.
 const MAX_TIMEOUTS: u64 = 20;
-/// The maximum number of addresses that the server learns from responses, and separately from gossip.
+/// The maximum number of addresses that the server learns from responses, and separately from
+/// gossip.
 const MAX_LEARNED_ADDRS: usize = 2 * MAX_MEMBERS;
 
-/// Sends the heal request of a server with corrupt data, and retries until it is granted, rejected or timed out.
+/// Sends the heal request of a server with corrupt data, and retries until it is granted, rejected
+/// or timed out.
 #[derive(Debug, Default)]
 pub(super) struct HealRequester {
     request: HealRequest,
     /// This server's own addresses, which it skips if they are among its seeds.
     own_addrs: [String; 2],
     members: BTreeSet<String>,
-    /// No request may be sent yet. This server may be a copy, and its advertised address may lead to the original.
+    /// No request may be sent yet. This server may be a copy, and its advertised address may lead
+    /// to the original.
     is_addr_unconfirmed: bool,
-    /// The addresses from which gossip has arrived. For a server without seeds, they may be the only known peers.
+    /// The addresses from which gossip has arrived. For a server without seeds, they may be the
+    /// only known peers.
     gossip_senders: BTreeSet<String>,
     /// The addresses with a request in flight.
     in_flight: BTreeSet<String>,
@@ -40,7 +54,8 @@ pub(super) struct HealRequester {
     /// The time of the first requests.
     began_ms: Option<u64>,
     timeout_ms: u64,
-    /// The last time at which a leader responded that the request is pending. The timeout is measured from here.
+    /// The last time at which a leader responded that the request is pending. The timeout is
+    /// measured from here.
     pending_ms: u64,
     /// The reason that the last response gave for not granting the request.
     reason: Option<String>,
@@ -48,7 +63,8 @@ pub(super) struct HealRequester {
 }
 
 impl HealRequester {
-    /// Prepares the request to rejoin under the new id `node`. `remains` is what is still readable in the corrupt files, and `free_bytes` is the free disk space.
+    /// Prepares the request to rejoin under the new id `node`. `remains` is what is still readable
+    /// in the corrupt files, and `free_bytes` is the free disk space.
     pub(super) fn new(
         node: NodeId,
         options: &StartOptions,
@@ -57,12 +73,14 @@ impl HealRequester {
         remains: ReadableMetadata,
         free_bytes: u64,
     ) -> Self {
-        // A moved server sends its configured address, not the stored one. With the stored address, the leader would take a copy for the original.
+        // A moved server sends its configured address, not the stored one. With the stored address,
+        // the leader would take a copy for the original.
         let has_moved = copy_status == CopyStatus::Moved;
-        let server = options.to_member(if has_moved { &options.peers.addr } else { &advertised.addr });
+        let server =
+            options.to_member(if has_moved { &options.peers.addr } else { &advertised.addr });
         let listed = remains.node.filter(|id| remains.configuration.contains(*id));
-        let is_elsewhere =
-            listed.is_some_and(|id| remains.configuration.is_member_at_other_addr(id, &server.peer_addr));
+        let is_elsewhere = listed
+            .is_some_and(|id| remains.configuration.is_member_at_other_addr(id, &server.peer_addr));
         let members = remains.configuration.members.into_iter();
         let others = members.filter(|(id, _)| Some(*id) != remains.node);
         let members = BTreeSet::from_iter(others.map(|(_, member)| member.peer_addr));
@@ -93,7 +111,8 @@ impl HealRequester {
         self.members.iter().cloned().collect()
     }
 
-    /// Records that another server has reached this server, which shows that the advertised address leads here.
+    /// Records that another server has reached this server, which shows that the advertised address
+    /// leads here.
     pub(super) fn confirm_address(&mut self) {
         self.is_addr_unconfirmed = false;
     }
@@ -109,7 +128,8 @@ impl HealRequester {
         }
     }
 
-    /// Returns the heal requests to send, given the resolved addresses of the seeds and the members.
+    /// Returns the heal requests to send, given the resolved addresses of the seeds and the
+    /// members.
     pub(super) fn requests(&mut self, seeds: &ResolvedSeeds, now_ms: u64) -> Vec<(String, Bytes)> {
         let first_request_ms = *self.began_ms.get_or_insert(now_ms);
         self.pending_ms = self.pending_ms.max(first_request_ms);
@@ -128,7 +148,8 @@ impl HealRequester {
         idle.map(|addr| (addr.clone(), self.request.to_bytes())).collect()
     }
 
-    /// Handles the response of the server at `from` to a heal request. `None` means that the request failed.
+    /// Handles the response of the server at `from` to a heal request. `None` means that the
+    /// request failed.
     pub(super) fn handle_response(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         self.in_flight.remove(from);
         let Some(reply) = reply.and_then(|bytes| HealReply::from_bytes(&bytes)) else { return };
@@ -150,7 +171,8 @@ impl HealRequester {
         }
     }
 
-    /// Returns the new identity if the leader has granted the request, or the reason why the server cannot heal. Returns `None` while the request is undecided.
+    /// Returns the new identity if the leader has granted the request, or the reason why the server
+    /// cannot heal. Returns `None` while the request is undecided.
     pub(super) fn outcome(&self, now_ms: u64) -> Option<Result<ServerIdentity, String>> {
         let waited_ms = now_ms.saturating_sub(self.began_ms?);
         let is_late = now_ms.saturating_sub(self.pending_ms) >= self.timeout_ms

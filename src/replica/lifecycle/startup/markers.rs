@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::directory::files::{DurableFileOps, DataDirFiles};
+use super::directory::files::{DataDirFiles, DurableFileOps};
 use super::directory::layout;
 use super::directory::state::DataDirScan;
 use super::table::StartOptions;
@@ -16,8 +16,12 @@ pub(super) fn update_state(
 ) -> io::Result<()> {
     let is_restored = state.restored.is_some();
     for (name, is_due) in [
-        (layout::FORCED, options.settings.force_new_cluster && (state.is_force_spent || !is_restored)),
-        // Releases up to 0.2.0 wrote no such marker, and left only a quarantine directory. Add the marker for them.
+        (
+            layout::FORCED,
+            options.settings.force_new_cluster && (state.is_force_spent || !is_restored),
+        ),
+        // Releases up to 0.2.0 wrote no such marker, and left only a quarantine directory. Add the
+        // marker for them.
         (layout::FORMER_MEMBER, state.is_former_member),
         (layout::RESTORED, is_restored),
         (layout::CHOSEN_CLUSTER, false),
@@ -32,9 +36,13 @@ pub(super) fn update_state(
     Ok(())
 }
 
-/// Records that the server was configured to join a cluster, until it has data. Returns the recorded seeds if the current settings no longer have any.
+/// Records that the server was configured to join a cluster, until it has data. Returns the
+/// recorded seeds if the current settings no longer have any.
 ///
-/// Tools such as Kolla-Ansible start a server with `--initial-cluster-state=existing`, wait for its client port, and restart it without etcd's `--initial-*` flags. If it has not joined by then, its flags describe a new single-member cluster. The marker file keeps it from bootstrapping that cluster.
+/// Tools such as Kolla-Ansible start a server with `--initial-cluster-state=existing`, wait for its
+/// client port, and restart it without etcd's `--initial-*` flags. If it has not joined by then,
+/// its flags describe a new single-member cluster. The marker file keeps it from bootstrapping that
+/// cluster.
 pub(super) fn update_joining(
     files: &mut impl DataDirFiles,
     state: &DataDirScan,
@@ -43,7 +51,9 @@ pub(super) fn update_joining(
 ) -> io::Result<Vec<String>> {
     let path = state.member_dir.path(layout::JOINING);
     match (options.settings.initial_state, &state.joining) {
-        (stated, _) if has_data || stated == Some(InitialState::New) => files.remove_if_exists(&path)?,
+        (stated, _) if has_data || stated == Some(InitialState::New) => {
+            files.remove_if_exists(&path)?
+        }
         (Some(_), Some(seeds)) if options.seeds.is_empty() => return Ok(seeds.clone()),
         (Some(InitialState::Existing), known) if known.as_ref() != Some(&options.seeds) => {
             files.replace_atomically(&path, options.seeds.join("\n"))?;

@@ -1,4 +1,5 @@
-//! Takes a server from any state of its data directory to a running replica, or fails with an error that names the remedy.
+//! Takes a server from any state of its data directory to a running replica, or fails with an error
+//! that names the remedy.
 //!
 //! ```text
 //!        +────────────────────────── execute <──────────────────────────+
@@ -9,7 +10,9 @@
 //!                                  └──> error, with its remedy
 //! ```
 //!
-//! Each step is crash-safe: a crash after any [`FileOp`] leaves a state that the next start recognizes and continues from. All file access goes through [`DataDirFiles`], so the simulator runs this code too.
+//! Each step is crash-safe: a crash after any [`FileOp`] leaves a state that the next start
+//! recognizes and continues from. All file access goes through [`DataDirFiles`], so the simulator
+//! runs this code too.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -26,46 +29,51 @@
 //! | `force_check.rs`, `healing.rs`, `restore_listener.rs` | consult other servers before a forced recovery, before corrupt data is quarantined, and before a restored server bootstraps alone |
 //! | `shutdown.rs`, `rejoin.rs` | record why a replica has stopped, and let a fenced member join the cluster that replaced its own |
 
-mod directory;
 mod address;
+mod copy_status;
 mod decision;
-mod shutdown;
+mod directory;
+mod error;
+mod etcd_import;
 mod force;
 mod force_check;
 mod healing;
-mod etcd_import;
-mod replica_start;
 mod legacy;
-mod restore_listener;
 mod markers;
 mod rebuild;
-mod error;
 mod rejoin;
+mod replica_start;
 mod restore;
+mod restore_listener;
 mod salvage;
 mod sequence;
 mod settings;
+mod shutdown;
 mod stage;
-mod copy_status;
 mod table;
 
-pub use crate::replica::action::{AfterRemoval, ShutdownReason, BootstrappedCluster};
+pub use crate::replica::action::{AfterRemoval, BootstrappedCluster, ShutdownReason};
 pub use crate::replica::config::{HistoryPolicy, InitialState, MemberSettings};
 pub use crate::replica::config::{RejoinPlan, RestoreRecord};
-pub use address::{AdvertisedAddress, StoredMemberEntry, LocalIpLookup, PeerSettings};
+pub use address::{AdvertisedAddress, LocalIpLookup, PeerSettings, StoredMemberEntry};
 pub use decision::{StartDecision, import_bytes, next_step};
-pub use shutdown::{record_shutdown, enforce_quota, resume};
-pub use directory::files::{RestoreInput, BoxedError, EtcdFiles, EtcdMember, FileOp, DataDirFiles, FolderDisk, SnapshotPartStream};
+pub use directory::files::{
+    BoxedError, DataDirFiles, EtcdFiles, EtcdMember, FileOp, FolderDisk, RestoreInput,
+    SnapshotPartStream,
+};
 pub use directory::foreign_data::ForeignData;
-pub use replica_start::{ReplicaStart, StartEvent};
-pub use directory::layout::{DATABASE, GUARD, GUARD_TEXT, MemberDir, OUTDATED_DATABASE, is_own_file};
-pub use rebuild::{RebuildError, RebuiltStore};
+pub use directory::layout::{
+    DATABASE, GUARD, GUARD_TEXT, MemberDir, OUTDATED_DATABASE, is_own_file,
+};
+pub use directory::state::{DataDirScan, awaited_quarantines, find_member_dir, quarantined};
 pub use error::{StartError, StartRemedy};
+pub use rebuild::{RebuildError, RebuiltStore};
 pub use rejoin::RejoiningMember;
+pub use replica_start::{ReplicaStart, StartEvent};
 pub use restore::restore;
 pub use salvage::SalvagedStore;
 pub use sequence::StartSequence;
 pub use settings::EffectiveSettings;
-pub use stage::{write_etcd_guard, snapshot_bytes};
-pub use directory::state::{DataDirScan, awaited_quarantines, find_member_dir, quarantined};
+pub use shutdown::{enforce_quota, record_shutdown, resume};
+pub use stage::{snapshot_bytes, write_etcd_guard};
 pub use table::{StartOptions, StartStep};

@@ -1,10 +1,13 @@
 //! Rebuilds the store of a stopped server from its files.
 
 use super::directory::files::SnapshotPartStream;
-use crate::storage::{DiskReader, FileName, RecoveredState, RecoveryError, SnapshotPart, read_parts};
-use crate::store::{ViewPage, ReaderKind, Store, messages};
+use crate::storage::{
+    DiskReader, FileName, RecoveredState, RecoveryError, SnapshotPart, read_parts,
+};
+use crate::store::{ReaderKind, Store, ViewPage, messages};
 use crate::types::{
-    RevisionBump, ClusterId, Command, CommandError, Entry, StoreFormat, Revision, SnapshotMeta, StoredLogSummary,
+    ClusterId, Command, CommandError, Entry, Revision, RevisionBump, SnapshotMeta, StoreFormat,
+    StoredLogSummary,
 };
 
 /// The maximum number of bytes that are read from the store in one page.
@@ -48,7 +51,8 @@ impl RebuiltStore {
         RebuiltStore { cluster, meta: SnapshotMeta::default(), store }
     }
 
-    /// Loads the newest snapshot, and applies all entries of the log, whether they are committed or not.
+    /// Loads the newest snapshot, and applies all entries of the log, whether they are committed or
+    /// not.
     ///
     /// # Errors
     /// When the server was in no cluster, or a file is corrupt or was written by a later release.
@@ -98,7 +102,9 @@ impl RebuiltStore {
         entry: &Entry,
         mut replay: impl FnMut(&mut Store, Command),
     ) -> Result<(), RebuildError> {
-        if let Some(StoreFormat(format)) = entry.upgrade().filter(|format| *format > StoreFormat::LATEST) {
+        if let Some(StoreFormat(format)) =
+            entry.upgrade().filter(|format| *format > StoreFormat::LATEST)
+        {
             return Err(RebuildError::Format(format));
         }
         for command in entry.commands() {
@@ -110,7 +116,8 @@ impl RebuiltStore {
 
     /// Converts the store into the parts of a backup at `revision`.
     ///
-    /// If `revision` is above the store's, the history is dropped. A client that has seen a lost revision then gets a compaction error, and lists the keys again.
+    /// If `revision` is above the store's, the history is dropped. A client that has seen a lost
+    /// revision then gets a compaction error, and lists the keys again.
     pub fn into_parts(self, revision: Revision) -> SnapshotPartStream {
         let RebuiltStore { cluster, meta, mut store } = self;
         assert!(revision >= store.revision(), "a revision never falls");

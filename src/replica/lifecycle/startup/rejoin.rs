@@ -1,18 +1,24 @@
-//! Prepares a stopped member to join the cluster that has replaced its own: `mokv recover --rejoin`.
+//! Prepares a stopped member to join the cluster that has replaced its own:
+//! `mokv recover --rejoin`.
 //!
-//! The member's files are quarantined only once a member of that cluster responds and has a leader. Otherwise they may be the last copy of the data, or hold a vote that the old cluster needs.
+//! The member's files are quarantined only once a member of that cluster responds and has a leader.
+//! Otherwise they may be the last copy of the data, or hold a vote that the old cluster needs.
 
 use std::io;
 
 use bytes::Bytes;
 
-use super::directory::files::{DurableFileOps, DataDirFiles, FolderDisk};
+use super::directory::files::{DataDirFiles, DurableFileOps, FolderDisk};
 use super::directory::layout::{self, MemberDir};
+use super::directory::state::{DataDirScan, DirState};
+use super::directory::switch::{
+    finish_quarantine, move_to_quarantine, remove_excess_files, unused_quarantine,
+};
 use super::error::StartError;
-use super::directory::state::{DirState, DataDirScan};
-use super::directory::switch::{finish_quarantine, move_to_quarantine, remove_excess_files, unused_quarantine};
 use crate::storage::{ServerIdentity, read_metadata};
-use crate::types::{ClusterId, ClusterMember, NodeId, ServerDescription, DiscoveryReply, DiscoveryRequest};
+use crate::types::{
+    ClusterId, ClusterMember, DiscoveryReply, DiscoveryRequest, NodeId, ServerDescription,
+};
 
 /// A stopped member with data, which is to join the cluster that has replaced its own.
 #[derive(Debug)]
@@ -25,7 +31,8 @@ pub struct RejoiningMember {
 }
 
 impl RejoiningMember {
-    /// Reads the member from a data directory that the caller has locked. Returns `None` if an earlier run of the command has already begun to quarantine its files.
+    /// Reads the member from a data directory that the caller has locked. Returns `None` if an
+    /// earlier run of the command has already begun to quarantine its files.
     ///
     /// # Errors
     /// When the directory has no member, or cannot be read.
@@ -52,13 +59,16 @@ impl RejoiningMember {
         }
     }
 
-    /// Returns the state request to send to the member's peers and seeds. It names no cluster, so that an empty server that receives it does not wait for the old cluster.
+    /// Returns the state request to send to the member's peers and seeds. It names no cluster, so
+    /// that an empty server that receives it does not wait for the old cluster.
     #[must_use]
     pub fn request(&self) -> Bytes {
-        DiscoveryRequest::from(ServerDescription::new(self.node, ClusterMember::default())).into_bytes()
+        DiscoveryRequest::from(ServerDescription::new(self.node, ClusterMember::default()))
+            .into_bytes()
     }
 
-    /// Returns the sender of `reply`, if its cluster has replaced this member's cluster and has a leader.
+    /// Returns the sender of `reply`, if its cluster has replaced this member's cluster and has a
+    /// leader.
     #[must_use]
     pub fn successor_in(&self, reply: &[u8]) -> Option<ServerDescription> {
         let server = DiscoveryReply::from_bytes(reply)?.from;
@@ -66,7 +76,8 @@ impl RejoiningMember {
         (state.has_leader && state.replaces.contains(&self.cluster)).then_some(server)
     }
 
-    /// Moves the member's files into a quarantine directory, and returns its path. The next server in this data directory can only join a cluster, not bootstrap one.
+    /// Moves the member's files into a quarantine directory, and returns its path. The next server
+    /// in this data directory can only join a cluster, not bootstrap one.
     ///
     /// # Errors
     /// When the directory cannot be written. The command can be repeated.
@@ -78,7 +89,8 @@ impl RejoiningMember {
         Ok(path)
     }
 
-    /// Completes an interrupted quarantine, if there is one, and then removes the fence. In that order, a crash cannot leave the old member able to start.
+    /// Completes an interrupted quarantine, if there is one, and then removes the fence. In that
+    /// order, a crash cannot leave the old member able to start.
     ///
     /// # Errors
     /// As for [`move_to_quarantine`](RejoiningMember::move_to_quarantine).

@@ -4,7 +4,7 @@ use super::address::AdvertisedAddress;
 use super::directory::layout::MemberDir;
 use crate::raft;
 use crate::replica::config::StartFacts;
-use crate::storage::{DiskOp, FileName, DurableStorage};
+use crate::storage::{DiskOp, DurableStorage, FileName};
 use crate::types::{ClusterId, Index, NodeId, Revision};
 
 /// Everything that is needed to create the replica, once a start has prepared the data directory.
@@ -14,19 +14,23 @@ pub struct ReplicaStart {
     pub member_dir: MemberDir,
     /// The peer address that the replica advertises.
     pub advertised: AdvertisedAddress,
-    /// What the start has found out about the directory and the machine, for the replica's configuration.
+    /// What the start has found out about the directory and the machine, for the replica's
+    /// configuration.
     pub facts: StartFacts,
     /// The storage layer's state for the recovered or newly created files.
     pub storage: DurableStorage,
-    /// The disk operations that create or repair the files. They must be durable before the server sends any message.
+    /// The disk operations that create or repair the files. They must be durable before the server
+    /// sends any message.
     pub first_ops: Vec<DiskOp>,
     /// The recovered Raft state and log.
     pub recovered: raft::RecoveredRaftState,
     /// The addresses of other servers to use as seeds, in addition to the configured seeds.
     pub seeds: Vec<String>,
-    /// The directory has belonged to a cluster before and has none now, so the server may join a cluster but not bootstrap one.
+    /// The directory has belonged to a cluster before and has none now, so the server may join a
+    /// cluster but not bootstrap one.
     pub is_former_member: bool,
-    /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why there is none.
+    /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why
+    /// there is none.
     pub recovery: Option<Result<Revision, String>>,
 }
 
@@ -35,15 +39,18 @@ pub struct ReplicaStart {
 pub enum StartEvent {
     /// etcd's data was staged for an import, at this revision and for this many members.
     Imported(Revision, usize),
-    /// The server missed the freeze in a migration from etcd, and joins this cluster, which has reserved its member id.
+    /// The server missed the freeze in a migration from etcd, and joins this cluster, which has
+    /// reserved its member id.
     JoinedMigratedCluster(ClusterId),
     /// An older restore by `etcdutl` was ignored in favour of the data of release 0.3.0.
     RestoreIgnored,
     /// A forced recovery has staged a new cluster, at this revision.
     Forced(Revision),
-    /// `force-new-cluster` is ignored, because an earlier start has already executed or rejected it.
+    /// `force-new-cluster` is ignored, because an earlier start has already executed or rejected
+    /// it.
     ForceIgnored,
-    /// A restored server has become a member of this cluster. The flag is true if its restored data is the cluster's initial state.
+    /// A restored server has become a member of this cluster. The flag is true if its restored data
+    /// is the cluster's initial state.
     Adopted(ClusterId, bool),
     /// The files of the previous server were moved into this quarantine directory.
     Quarantined(String),
@@ -57,8 +64,10 @@ pub enum StartEvent {
     NewServer(NodeId),
     /// A crash had interrupted the write at this offset of this file.
     TornWrite(FileName, u64),
-    /// The server with this id was recovered, with this many log entries after the snapshot at this index.
+    /// The server with this id was recovered, with this many log entries after the snapshot at this
+    /// index.
     Recovered(NodeId, u64, Index),
-    /// A marker file could not be written, for this reason. Only later starts need it, so this start continues.
+    /// A marker file could not be written, for this reason. Only later starts need it, so this
+    /// start continues.
     MarkerWriteFailed(String),
 }

@@ -1,17 +1,18 @@
 //! Restores a backup into a data directory, with a new node id and cluster id.
 
-use super::directory::files::{RestoreInput, BoxedError, DataDirFiles};
-use super::etcd_import::import_record;
+use super::directory::files::{BoxedError, DataDirFiles, RestoreInput};
 use super::directory::layout::{self, MemberDir};
-use super::stage::{StagedMember, write_etcd_guard};
-use super::directory::state::{DirState, DataDirScan, StagingProgress};
+use super::directory::state::{DataDirScan, DirState, StagingProgress};
 use super::directory::switch;
+use super::etcd_import::import_record;
+use super::stage::{StagedMember, write_etcd_guard};
 use super::table::StartOptions;
 use crate::prng::Prng;
 use crate::storage::ServerIdentity;
 use crate::types::{ClusterId, NodeId};
 
-/// Restores a backup into a directory without data. Returns the new ids, and the folder that has the restored files.
+/// Restores a backup into a directory without data. Returns the new ids, and the folder that has
+/// the restored files.
 ///
 /// # Errors
 /// When the directory has data or cannot be written, or the backup cannot be read.

@@ -1,16 +1,21 @@
-//! Lets a restored server without seeds listen for other servers with the same backup, before it bootstraps a cluster alone.
+//! Lets a restored server without seeds listen for other servers with the same backup, before it
+//! bootstraps a cluster alone.
 //!
-//! The first member of a cluster often has no seeds, although it is the seed of the others. This wait happens before the replica starts, so that a single server loads its data only once. If a peer makes contact, the server uses it as a seed, and takes part in the usual bootstrap.
+//! The first member of a cluster often has no seeds, although it is the seed of the others. This
+//! wait happens before the replica starts, so that a single server loads its data only once. If a
+//! peer makes contact, the server uses it as a seed, and takes part in the usual bootstrap.
 
 use bytes::Bytes;
 
 use crate::replica::config::RestoreRecord;
 use crate::replica::lifecycle::membership::join::join_filter::LISTEN_MS;
 use crate::types::{
-    AcceptorState, RestoredCopy, SearchingState, ServerDescription, LifecycleState, DiscoveryReply, DiscoveryRequest,
+    AcceptorState, DiscoveryReply, DiscoveryRequest, LifecycleState, RestoredCopy, SearchingState,
+    ServerDescription,
 };
 
-/// The state of a restored server without seeds, while it waits for requests from servers with the same backup.
+/// The state of a restored server without seeds, while it waits for requests from servers with the
+/// same backup.
 #[derive(Debug)]
 pub(super) struct RestorePeerListener {
     own: ServerDescription,
@@ -20,7 +25,11 @@ pub(super) struct RestorePeerListener {
 }
 
 impl RestorePeerListener {
-    pub(super) fn new(own: &ServerDescription, copy: &RestoreRecord, now_ms: u64) -> RestorePeerListener {
+    pub(super) fn new(
+        own: &ServerDescription,
+        copy: &RestoreRecord,
+        now_ms: u64,
+    ) -> RestorePeerListener {
         let state = SearchingState {
             copy: Some(RestoredCopy { origin: copy.origin, ..RestoredCopy::default() }),
             acceptor: Some(AcceptorState::default()),
@@ -33,8 +42,12 @@ impl RestorePeerListener {
         }
     }
 
-    /// Handles a state request. The response shows this server as restored, which keeps empty servers from bootstrapping, but does not consent to any Paxos ballot.
-    pub(super) fn handle_request(&mut self, DiscoveryRequest { from, .. }: DiscoveryRequest) -> Bytes {
+    /// Handles a state request. The response shows this server as restored, which keeps empty
+    /// servers from bootstrapping, but does not consent to any Paxos ballot.
+    pub(super) fn handle_request(
+        &mut self,
+        DiscoveryRequest { from, .. }: DiscoveryRequest,
+    ) -> Bytes {
         if from.origin() == self.own.origin() && from.matches_cluster_name(&self.own.cluster_name) {
             self.peer = Some(from.peer_addr);
         }

@@ -1,8 +1,14 @@
 //! Rebuilds a store from the intact parts of corrupt files.
 //!
-//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, on the permissions of their user, or on a delete that freed space in a quota. Apply would reject them, and intact data would be dropped. So after the first gap, the salvage supplies or waives whatever a command depends on. It never guesses what a change to users or roles needs, and reports the failed change instead.
+//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their
+//! lease, on the permissions of their user, or on a delete that freed space in a quota. Apply would
+//! reject them, and intact data would be dropped. So after the first gap, the salvage supplies or
+//! waives whatever a command depends on. It never guesses what a change to users or roles needs,
+//! and reports the failed change instead.
 //!
-//! A salvage needs neither the member's identity nor its vote. It reports the missing entries or versions, but cannot name their keys. `--salvage=all` saves the intact parts of a corrupt snapshot only if that file's header is readable.
+//! A salvage needs neither the member's identity nor its vote. It reports the missing entries or
+//! versions, but cannot name their keys. `--salvage=all` saves the intact parts of a corrupt
+//! snapshot only if that file's header is readable.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +18,11 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::storage::{SalvageFinding, SnapshotPart};
 use crate::store::Store;
 use crate::types::{
-    AuthChange, ClusterId, Command, Entry, StoreFormat, Index, Lease, LeaseCommand, UserId,
+    AuthChange, ClusterId, Command, Entry, Index, Lease, LeaseCommand, StoreFormat, UserId,
 };
 
-/// The time to live that a lease gets if its grant is lost. The lease's holder learns the new value with its next renewal.
+/// The time to live that a lease gets if its grant is lost. The lease's holder learns the new value
+/// with its next renewal.
 const PLACEHOLDER_TTL_S: u64 = 3_600;
 
 /// A store that is being salvaged.
@@ -30,7 +37,8 @@ pub struct SalvagedStore {
 struct SalvageRepairs {
     /// Entries or parts of the snapshot are lost.
     has_gap: bool,
-    /// The leases that have existed in the store since the last gap. If one of them is missing now, an intact entry has ended it, so it must not be recreated.
+    /// The leases that have existed in the store since the last gap. If one of them is missing now,
+    /// an intact entry has ended it, so it must not be recreated.
     known_leases: BTreeSet<i64>,
     /// The leases that the salvage has created because their grants are lost.
     placeholder_leases: Vec<i64>,
@@ -41,7 +49,10 @@ impl SalvagedStore {
     /// Returns an empty store.
     #[must_use]
     pub fn new(cluster: ClusterId, hash_seed: u64) -> SalvagedStore {
-        SalvagedStore { state: RebuiltStore::new(cluster, hash_seed), repairs: SalvageRepairs::default() }
+        SalvagedStore {
+            state: RebuiltStore::new(cluster, hash_seed),
+            repairs: SalvageRepairs::default(),
+        }
     }
 
     /// Adds an intact part of a snapshot.
@@ -53,7 +64,8 @@ impl SalvagedStore {
         self.state.load(part);
     }
 
-    /// Finishes loading the snapshot. Unless it `is_whole`, recreates the leases that its keys refer to but that are missing.
+    /// Finishes loading the snapshot. Unless it `is_whole`, recreates the leases that its keys
+    /// refer to but that are missing.
     pub fn loaded(&mut self, is_whole: bool) {
         let store = &mut self.state.store;
         store.finish_load();
@@ -87,15 +99,21 @@ impl SalvagedStore {
         }
     }
 
-    /// Returns the store, and findings about what it lacks apart from the lost entries and versions.
+    /// Returns the store, and findings about what it lacks apart from the lost entries and
+    /// versions.
     #[must_use]
     pub fn finish(self) -> (RebuiltStore, Vec<SalvageFinding>) {
-        let SalvagedStore { mut state, repairs: SalvageRepairs { mut placeholder_leases, mut findings, .. } } =
-            self;
+        let SalvagedStore {
+            mut state,
+            repairs: SalvageRepairs { mut placeholder_leases, mut findings, .. },
+        } = self;
         placeholder_leases.retain(|id| state.store.lease(*id).is_some());
-        findings.retain(|finding| *finding != SalvageFinding::MissingRootUser || !state.store.auth().is_enabled());
+        findings.retain(|finding| {
+            *finding != SalvageFinding::MissingRootUser || !state.store.auth().is_enabled()
+        });
         if !placeholder_leases.is_empty() {
-            findings.push(SalvageFinding::MissingLeases(placeholder_leases.len(), PLACEHOLDER_TTL_S));
+            findings
+                .push(SalvageFinding::MissingLeases(placeholder_leases.len(), PLACEHOLDER_TTL_S));
             renew(&mut state.store, placeholder_leases);
         }
         (state, findings)
@@ -108,13 +126,16 @@ impl SalvageRepairs {
         self.known_leases = store.lease_ids().collect();
         store.waive_quotas();
 
-        // The lost entries may have included a format upgrade, without which apply ignores leases and users. They may also have included lease renewals. So upgrade the store, and renew its leases.
+        // The lost entries may have included a format upgrade, without which apply ignores leases
+        // and users. They may also have included lease renewals. So upgrade the store, and renew
+        // its leases.
         store.replay(Command::Upgrade(StoreFormat::AUTOMATIC));
         let replaced = BTreeSet::from_iter(self.placeholder_leases.iter().copied());
         renew(store, self.known_leases.difference(&replaced).copied().collect());
     }
 
-    /// Applies a command of the entry at `index`, which comes after a gap, and first creates any lease that it needs.
+    /// Applies a command of the entry at `index`, which comes after a gap, and first creates any
+    /// lease that it needs.
     fn replay(&mut self, store: &mut Store, index: Index, command: Command) {
         let command = if let Command::AsUser(_, command) = command { *command } else { command };
 
@@ -125,7 +146,8 @@ impl SalvageRepairs {
             _ => {}
         }
 
-        // Run the command as the server, without permission checks. Its user, or the permission that allowed it, may be among the lost data.
+        // Run the command as the server, without permission checks. Its user, or the permission
+        // that allowed it, may be among the lost data.
         let changes_users = matches!(command, Command::Auth(_));
         let enables =
             matches!(&command, Command::Auth(change) if matches!(**change, AuthChange::Enable(_)));
@@ -154,7 +176,8 @@ impl SalvageRepairs {
             return;
         }
 
-        // The lease's real time to live is unknown and may be longer, so the ticks in the log must not expire it. `finish` renews it, which starts its countdown.
+        // The lease's real time to live is unknown and may be longer, so the ticks in the log must
+        // not expire it. `finish` renews it, which starts its countdown.
         store.load_leases(&[Lease { id, ttl_s: PLACEHOLDER_TTL_S, left_ms: Some(u64::MAX) }]);
         self.placeholder_leases.push(id);
     }
@@ -171,7 +194,9 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::{AuthUserGrantRoleRequest, PutRequest, RequestOp};
     use crate::proto::mvccpb::KeyValue;
-    use crate::types::{EntryBuilder, EntryKind, HistoryStart, Revision, SnapshotMeta, Term, AuthUser};
+    use crate::types::{
+        AuthUser, EntryBuilder, EntryKind, HistoryStart, Revision, SnapshotMeta, Term,
+    };
 
     fn grant(id: i64, ttl_s: u64) -> Command {
         Command::Lease(LeaseCommand::Grant { id, ttl_s })
@@ -206,7 +231,8 @@ mod tests {
 
     #[test]
     fn leases_and_users_outlast_a_lost_upgrade() {
-        let log = [Command::Upgrade(StoreFormat::LATEST), grant(7, 60), put("a", 7), add_user("alice")];
+        let log =
+            [Command::Upgrade(StoreFormat::LATEST), grant(7, 60), put("a", 7), add_user("alice")];
         let (store, findings) = salvage(&log, 0);
         assert_eq!(store.leased_keys(7).count(), 1);
         assert_eq!(store.lease(7).unwrap().ttl_s, 60);
@@ -217,7 +243,8 @@ mod tests {
     #[test]
     fn a_key_outlasts_the_lost_grant_of_its_lease_and_still_expires() {
         let day = || tick(86_400);
-        let log = [Command::Upgrade(StoreFormat::LATEST), grant(7, 999_999), put("a", 7), day(), day()];
+        let log =
+            [Command::Upgrade(StoreFormat::LATEST), grant(7, 999_999), put("a", 7), day(), day()];
         let (mut store, findings) = salvage(&log, 1);
         assert!(store.get(b"a").is_some());
         assert_eq!(findings, [SalvageFinding::MissingLeases(1, PLACEHOLDER_TTL_S)]);
@@ -229,9 +256,11 @@ mod tests {
 
     #[test]
     fn a_put_survives_the_lost_delete_that_freed_space_and_a_quota_its_lost_upgrade() {
-        let quota = Command::Quota(crate::types::PrefixQuota { prefix: "a".into(), limit_bytes: 200 });
+        let quota =
+            Command::Quota(crate::types::PrefixQuota { prefix: "a".into(), limit_bytes: 200 });
         let delete = Command::Delete { key: "a1".into() };
-        let log = [Command::Upgrade(StoreFormat::LATEST), quota, put("a1", 0), delete, put("a2", 0)];
+        let log =
+            [Command::Upgrade(StoreFormat::LATEST), quota, put("a1", 0), delete, put("a2", 0)];
         for lost in [0, 3] {
             let (store, _) = salvage(&log, lost);
             assert!(store.get(b"a2").is_some() && store.quota(b"a").is_some(), "{lost}");
@@ -264,8 +293,11 @@ mod tests {
             .map(|change| Command::Auth(Box::new(change)));
         let (_, findings) =
             salvage(&[Command::Upgrade(StoreFormat::LATEST), add_user("root"), grant, enable], 1);
-        let [SalvageFinding::AuthChange(Index(3), _), SalvageFinding::AuthChange(Index(4), _), SalvageFinding::MissingRootUser] =
-            findings[..]
+        let [
+            SalvageFinding::AuthChange(Index(3), _),
+            SalvageFinding::AuthChange(Index(4), _),
+            SalvageFinding::MissingRootUser,
+        ] = findings[..]
         else {
             panic!("{findings:?}");
         };

@@ -7,37 +7,45 @@ use bytes::Bytes;
 
 use super::address::{AdvertisedAddress, LocalIpLookup};
 use super::decision::{StartDecision, check_space};
-use super::shutdown::mark_fenced;
-use super::directory::files::{DurableFileOps, EtcdMember, DataDirFiles, FolderDisk, join};
+use super::directory::files::{DataDirFiles, DurableFileOps, EtcdMember, FolderDisk, join};
+use super::directory::layout::{self, MemberDir, QuarantineDir};
+use super::directory::state::{DataDirScan, DirState, find_member_dir};
+use super::directory::switch::{self, unused_quarantine};
+use super::error::{StartError, StartRemedy};
+use super::etcd_import::{import_record, record_etcd_files};
 use super::force;
 use super::force_check::ForceCheck;
 use super::healing::HealRequester;
-use super::etcd_import::{import_record, record_etcd_files};
-use super::replica_start::{ReplicaStart, StartEvent};
-use super::directory::layout::{self, MemberDir, QuarantineDir};
-use super::restore_listener::RestorePeerListener;
 use super::markers;
-use super::error::{StartError, StartRemedy};
-use super::restore::{random_identity, random_cluster_id};
-use super::stage::{StagedOrigin, StageError, StagedMember, write_etcd_guard};
-use super::directory::state::{DirState, DataDirScan, find_member_dir};
-use super::directory::switch::{self, unused_quarantine};
+use super::replica_start::{ReplicaStart, StartEvent};
+use super::restore::{random_cluster_id, random_identity};
+use super::restore_listener::RestorePeerListener;
+use super::shutdown::mark_fenced;
+use super::stage::{StageError, StagedMember, StagedOrigin, write_etcd_guard};
 use super::table::{LegacyConversion, StartOptions, StartStep};
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::action::BootstrappedCluster;
-use crate::replica::config::{RestoreRecord, CopyStatus, StartFacts};
+use crate::replica::config::{CopyStatus, RestoreRecord, StartFacts};
 use crate::replica::failure::SPENT_FORCE_REMEDY;
-use crate::replica::lifecycle::membership::recovery::{RecoveryBlocker, RecoveryOrder, RECOVERY_POLL_MS};
+use crate::replica::lifecycle::membership::recovery::{
+    RECOVERY_POLL_MS, RecoveryBlocker, RecoveryOrder,
+};
 use crate::replica::seeds::ResolvedSeeds;
-use crate::storage::{DiskOp, FileName, ServerIdentity, RecoveredState, DurableStorage, read_metadata};
+use crate::storage::{
+    DiskOp, DurableStorage, FileName, RecoveredState, ServerIdentity, read_metadata,
+};
 use crate::types::{
-    Index, ClusterMember, NodeId, Revision, ServerDescription, LifecycleState, DiscoveryReply, DiscoveryRequest, StoredLogSummary,
+    ClusterMember, DiscoveryReply, DiscoveryRequest, Index, LifecycleState, NodeId, Revision,
+    ServerDescription, StoredLogSummary,
 };
 
 /// The state machine for one start of a server.
 ///
-/// The driver calls [`advance`](StartSequence::advance). While that returns `None`, the driver resolves the seeds and the [additional addresses](StartSequence::extra_addrs), sends the [requests](StartSequence::requests) as push-pulls, and calls again after [`INTERVAL_MS`](StartSequence::INTERVAL_MS).
+/// The driver calls [`advance`](StartSequence::advance). While that returns `None`, the driver
+/// resolves the seeds and the [additional addresses](StartSequence::extra_addrs), sends the
+/// [requests](StartSequence::requests) as push-pulls, and calls again after
+/// [`INTERVAL_MS`](StartSequence::INTERVAL_MS).
 #[derive(Debug)]
 pub struct StartSequence {
     options: StartOptions,
@@ -46,14 +54,19 @@ pub struct StartSequence {
     unix_ms: u64,
     /// The identity that the server gets if the directory has none, or if it heals.
     new_identity: ServerIdentity,
-    /// The decision that the driver has already read from the directory. It is executed as the first step.
+    /// The decision that the driver has already read from the directory. It is executed as the
+    /// first step.
     first_decision: Option<Box<StartDecision>>,
     query: Option<StartupQuery>,
-    /// This start has already handled `force-new-cluster`, whether or not there was anything to force. Later steps ignore the setting.
+    /// This start has already handled `force-new-cluster`, whether or not there was anything to
+    /// force. Later steps ignore the setting.
     has_forced: bool,
-    /// The order of `mokv recover`, and the reason to report if it has no effect. The start options hold the order only until it is executed or rejected, so this copy is kept for the final report.
+    /// The order of `mokv recover`, and the reason to report if it has no effect. The start options
+    /// hold the order only until it is executed or rejected, so this copy is kept for the final
+    /// report.
     order: Option<(RecoveryOrder, String)>,
-    /// This restored server without seeds has already listened for other servers with the same backup.
+    /// This restored server without seeds has already listened for other servers with the same
+    /// backup.
     has_listened: bool,
     seeds: Vec<String>,
     events: VecDeque<StartEvent>,
@@ -68,7 +81,9 @@ enum StartupQuery {
     RestorePeers(Box<RestorePeerListener>),
     /// Asks for permission to heal. The error is returned if that is not granted.
     Heal(Box<HealRequester>, StartError),
-    /// Asks whether a migrated cluster has reserved the id of this etcd member, which missed the freeze. Also holds this server's address, the deadline, and the error to return after the deadline.
+    /// Asks whether a migrated cluster has reserved the id of this etcd member, which missed the
+    /// freeze. Also holds this server's address, the deadline, and the error to return after the
+    /// deadline.
     ReservedEntry(EtcdMember, String, Option<u64>, StartError),
 }
 
@@ -76,7 +91,8 @@ impl StartSequence {
     /// The pause between two rounds of requests.
     pub const INTERVAL_MS: u64 = 250;
 
-    /// Begins a start. New ids derive from `seed`, and the revision of a forced cluster from the wall clock `unix_ms`.
+    /// Begins a start. New ids derive from `seed`, and the revision of a forced cluster from the
+    /// wall clock `unix_ms`.
     #[must_use]
     pub fn new(options: StartOptions, seed: u64, unix_ms: u64) -> StartSequence {
         let mut prng = Prng::new(seed);
@@ -97,13 +113,15 @@ impl StartSequence {
         }
     }
 
-    /// Uses `decision` as the first step instead of reading the directory again. It must have been made with the same options, and the directory must not have changed since.
+    /// Uses `decision` as the first step instead of reading the directory again. It must have been
+    /// made with the same options, and the directory must not have changed since.
     #[must_use]
     pub fn with_decision(self, decision: StartDecision) -> StartSequence {
         StartSequence { first_decision: Some(decision.into()), ..self }
     }
 
-    /// Executes steps until the replica can run. Returns `None` while the start waits for other servers.
+    /// Executes steps until the replica can run. Returns `None` while the start waits for other
+    /// servers.
     ///
     /// # Errors
     /// When the server must not start, or the directory cannot be read or written.
@@ -118,7 +136,9 @@ impl StartSequence {
                 return Err(self.mark_force_spent(files, start_error)?);
             };
 
-            // `mokv recover` has failed, so the next call starts the member in its old cluster. Also disable `force-new-cluster`, which must not do what the command's checks have rejected.
+            // `mokv recover` has failed, so the next call starts the member in its old cluster.
+            // Also disable `force-new-cluster`, which must not do what the command's checks have
+            // rejected.
             self.order = Some((order, start_error.to_string()));
             self.has_forced = true;
             Ok(None)
@@ -127,8 +147,14 @@ impl StartSequence {
 
     /// Records on disk that `force-new-cluster` was rejected, so that later starts ignore it.
     ///
-    /// A supervisor restarts the server with the same flags, and the force would otherwise take effect as soon as the other members are unreachable. An error due to corruption is not recorded, because it recurs at every start.
-    fn mark_force_spent(&self, files: &mut impl DataDirFiles, start_error: StartError) -> io::Result<StartError> {
+    /// A supervisor restarts the server with the same flags, and the force would otherwise take
+    /// effect as soon as the other members are unreachable. An error due to corruption is not
+    /// recorded, because it recurs at every start.
+    fn mark_force_spent(
+        &self,
+        files: &mut impl DataDirFiles,
+        start_error: StartError,
+    ) -> io::Result<StartError> {
         use StartRemedy::{RejoinOrResume, RestartWithoutForce};
         if !self.options.settings.force_new_cluster
             || !matches!(start_error.remedy, RestartWithoutForce | RejoinOrResume)
@@ -137,20 +163,30 @@ impl StartSequence {
         }
 
         let member_dir = find_member_dir(files, self.options.preferred_member_dir())?;
-        if start_error.remedy == RejoinOrResume && !files.exists(&member_dir.path(layout::FENCED))? {
+        if start_error.remedy == RejoinOrResume
+            && !files.exists(&member_dir.path(layout::FENCED))?
+        {
             mark_fenced(files, member_dir, start_error.cause.clone())?;
         }
 
         files.create_marker(&member_dir.path(layout::FORCED))?;
-        let fixes = Vec::from_iter(start_error.fix.into_iter().chain([SPENT_FORCE_REMEDY.to_owned()]));
+        let fixes =
+            Vec::from_iter(start_error.fix.into_iter().chain([SPENT_FORCE_REMEDY.to_owned()]));
         Ok(StartError { fix: Some(fixes.join(". ")), ..start_error })
     }
 
-    /// Acts on the result of the current query to other servers, if it has one. Otherwise leaves the query running.
-    fn finish_query(&mut self, files: &mut impl DataDirFiles, now_ms: u64) -> Result<(), StartError> {
+    /// Acts on the result of the current query to other servers, if it has one. Otherwise leaves
+    /// the query running.
+    fn finish_query(
+        &mut self,
+        files: &mut impl DataDirFiles,
+        now_ms: u64,
+    ) -> Result<(), StartError> {
         match self.query.take() {
             None => switch::sync_all_dirs(files)?,
-            Some(StartupQuery::ForcedRecovery(check)) if check.is_decided() => self.force(files, &check)?,
+            Some(StartupQuery::ForcedRecovery(check)) if check.is_decided() => {
+                self.force(files, &check)?
+            }
             Some(StartupQuery::ForcedRecovery(mut check)) => {
                 check.evaluate(now_ms)?;
                 self.query = Some(StartupQuery::ForcedRecovery(check));
@@ -163,11 +199,15 @@ impl StartSequence {
                     return Err(start_error);
                 }
             },
-            Some(StartupQuery::ReservedEntry(member, ..)) if self.new_identity.cluster.is_some() => {
+            Some(StartupQuery::ReservedEntry(member, ..))
+                if self.new_identity.cluster.is_some() =>
+            {
                 self.seeds.extend(member.others);
                 self.join_migrated_cluster(files)?;
             }
-            Some(StartupQuery::ReservedEntry(.., Some(end_ms), start_error)) if now_ms >= end_ms => {
+            Some(StartupQuery::ReservedEntry(.., Some(end_ms), start_error))
+                if now_ms >= end_ms =>
+            {
                 return Err(start_error);
             }
             Some(StartupQuery::RestorePeers(listening)) if listening.is_over(now_ms) => {
@@ -175,7 +215,9 @@ impl StartSequence {
                 self.options.has_others |= listening.peer.is_some();
                 self.seeds.extend(listening.peer);
             }
-            query @ Some(StartupQuery::ReservedEntry(..) | StartupQuery::RestorePeers(_)) => self.query = query,
+            query @ Some(StartupQuery::ReservedEntry(..) | StartupQuery::RestorePeers(_)) => {
+                self.query = query
+            }
         }
         Ok(())
     }
@@ -201,15 +243,22 @@ impl StartSequence {
                 StartStep::FinishQuarantine(member_dir, path) => {
                     switch::finish_quarantine(files, member_dir, &path)?
                 }
-                StartStep::DropStaged(member_dir) => files.remove_if_exists(&member_dir.path(layout::STAGED))?,
+                StartStep::DropStaged(member_dir) => {
+                    files.remove_if_exists(&member_dir.path(layout::STAGED))?
+                }
                 StartStep::Switch(member_dir) => {
-                    self.events.extend(switch::switch(files, member_dir)?.map(StartEvent::Quarantined));
+                    self.events
+                        .extend(switch::switch(files, member_dir)?.map(StartEvent::Quarantined));
                 }
                 StartStep::Import => self.import(files, state, advertised)?,
                 StartStep::AskToJoinMigrated(start_error) => {
                     let member = state.etcd_member.clone().expect("etcd has run here");
-                    self.query =
-                        Some(StartupQuery::ReservedEntry(member, advertised.addr.clone(), None, start_error));
+                    self.query = Some(StartupQuery::ReservedEntry(
+                        member,
+                        advertised.addr.clone(),
+                        None,
+                        start_error,
+                    ));
                 }
                 StartStep::Convert(LegacyConversion::IgnoreRestore) => {
                     files.create_marker(layout::LEGACY_RESTORE_IMPORTED)?;
@@ -228,8 +277,9 @@ impl StartSequence {
                 StartStep::Adopt => match self.options.restore_without_peers(state) {
                     Some(copy) if !self.has_listened => {
                         let own = self.options.describe(self.new_identity.node, &advertised.addr);
-                        self.query =
-                            Some(StartupQuery::RestorePeers(RestorePeerListener::new(&own, copy, now_ms).into()));
+                        self.query = Some(StartupQuery::RestorePeers(
+                            RestorePeerListener::new(&own, copy, now_ms).into(),
+                        ));
                     }
                     _ => self.adopt(files, decision.state)?,
                 },
@@ -262,7 +312,8 @@ impl StartSequence {
         }
     }
 
-    /// Returns the requests to send as push-pulls, given the resolved addresses of the seeds and of [`extra_addrs`](StartSequence::extra_addrs).
+    /// Returns the requests to send as push-pulls, given the resolved addresses of the seeds and of
+    /// [`extra_addrs`](StartSequence::extra_addrs).
     pub fn requests(&mut self, resolved: &ResolvedSeeds, now_ms: u64) -> Vec<(String, Bytes)> {
         match &mut self.query {
             Some(StartupQuery::ForcedRecovery(check)) => check.requests(resolved, now_ms),
@@ -287,9 +338,12 @@ impl StartSequence {
                     check.handle_response(&reply);
                 }
             }
-            Some(StartupQuery::Heal(requester, _)) => requester.handle_response(from, reply, now_ms),
+            Some(StartupQuery::Heal(requester, _)) => {
+                requester.handle_response(from, reply, now_ms)
+            }
             Some(StartupQuery::ReservedEntry(member, _, end_ms, _)) => {
-                // The initial deadline is long, in case the network is only slow. Once any exchange has ended, shorten it.
+                // The initial deadline is long, in case the network is only slow. Once any exchange
+                // has ended, shorten it.
                 *end_ms = (*end_ms).min(Some(now_ms + RECOVERY_POLL_MS));
                 if let Some(reply) = reply.and_then(|bytes| DiscoveryReply::from_bytes(&bytes))
                     && reply.reserved_id == Some(member.id)
@@ -301,26 +355,32 @@ impl StartSequence {
         }
     }
 
-    /// Handles a push-pull request from another server. Returns the response, if there is one to send.
+    /// Handles a push-pull request from another server. Returns the response, if there is one to
+    /// send.
     pub fn handle_request(&mut self, request: &[u8]) -> Option<Bytes> {
         let request = DiscoveryRequest::from_bytes(request);
         match self.query.as_mut()? {
             StartupQuery::ForcedRecovery(check) => return Some(check.handle_request(&request?)),
             StartupQuery::ReservedEntry(member, ..) => member.record_requester(request?.from),
-            StartupQuery::RestorePeers(listening) => return Some(listening.handle_request(request?)),
+            StartupQuery::RestorePeers(listening) => {
+                return Some(listening.handle_request(request?));
+            }
             StartupQuery::Heal(requester, _) => requester.confirm_address(),
         }
         None
     }
 
-    /// Once a forced recovery is decided, returns the response to send to every [`DiscoveryRequest`] until the replica runs. The driver needs it in advance, because the next call of [`advance`](StartSequence::advance) may block for minutes.
+    /// Once a forced recovery is decided, returns the response to send to every
+    /// [`DiscoveryRequest`] until the replica runs. The driver needs it in advance, because the
+    /// next call of [`advance`](StartSequence::advance) may block for minutes.
     #[must_use]
     pub fn fixed_response(&self) -> Option<Bytes> {
         let Some(StartupQuery::ForcedRecovery(check)) = &self.query else { return None };
         check.is_decided().then(|| check.reply())
     }
 
-    /// Records the sender of a gossip packet, which a server with corrupt data can ask for permission to heal.
+    /// Records the sender of a gossip packet, which a server with corrupt data can ask for
+    /// permission to heal.
     pub fn record_gossip_sender(&mut self, addr: String) {
         if let Some(StartupQuery::Heal(requester, _)) = &mut self.query {
             requester.record_gossip_sender(addr);
@@ -337,21 +397,32 @@ impl StartSequence {
         let unreadable = |cause| StartError::unreadable_restore(&self.options.data_dir, cause);
         let backup = files.import().map_err(unreadable)?;
         if state.frozen_import().is_some_and(|copy| copy.origin == backup.origin) {
-            // etcd has run again since the last import, but changed nothing. Keep the existing import, because the other initial members rely on its node id and its Paxos promises.
-            return Ok(files.replace_atomically(&state.member_dir.path(layout::IMPORTED), import_record(state))?);
+            // etcd has run again since the last import, but changed nothing. Keep the existing
+            // import, because the other initial members rely on its node id and its Paxos promises.
+            return Ok(files.replace_atomically(
+                &state.member_dir.path(layout::IMPORTED),
+                import_record(state),
+            )?);
         }
 
         let listed = backup.listed;
         let is_migration = backup.etcd_id != 0;
-        let is_in_member = is_migration || self.options.preferred_member_dir() == MemberDir::EtcdSubdir;
+        let is_in_member =
+            is_migration || self.options.preferred_member_dir() == MemberDir::EtcdSubdir;
         let member_dir = if is_in_member { MemberDir::EtcdSubdir } else { state.member_dir };
         if !is_migration {
             write_etcd_guard(files, member_dir)?;
         }
 
-        let mut copy = StagedMember::restored(random_identity(&mut self.prng), &self.options, advertised, backup);
+        let mut copy = StagedMember::restored(
+            random_identity(&mut self.prng),
+            &self.options,
+            advertised,
+            backup,
+        );
         copy.markers.push((layout::IMPORTED, import_record(state)));
-        copy.quarantine = Some(unused_quarantine(files, state.identity.unwrap_or(self.new_identity).node)?);
+        copy.quarantine =
+            Some(unused_quarantine(files, state.identity.unwrap_or(self.new_identity).node)?);
         let revision = match copy.stage(files, member_dir, self.options.segment_bytes) {
             Ok(revision) => revision,
             Err(StageError::Disk(cause)) => return Err(StartError::failed(cause)),
@@ -363,7 +434,8 @@ impl StartSequence {
             && !self.options.bootstraps_alone(listed)
             && let Err(start_error) = check_space(files, &staged, &self.options)
         {
-            // Delete the staged files, because etcd may need the space. Remove the ready marker first, so that no start uses a partly deleted import after a crash.
+            // Delete the staged files, because etcd may need the space. Remove the ready marker
+            // first, so that no start uses a partly deleted import after a crash.
             files.remove_if_exists(&join(&staged, layout::READY))?;
             files.remove_if_exists(&staged)?;
             return Err(start_error);
@@ -374,22 +446,30 @@ impl StartSequence {
         Ok(())
     }
 
-    /// Stages an empty member of the migrated cluster that has reserved this server's etcd member id. It will copy the data from the leader.
+    /// Stages an empty member of the migrated cluster that has reserved this server's etcd member
+    /// id. It will copy the data from the leader.
     fn join_migrated_cluster(&mut self, files: &mut impl DataDirFiles) -> Result<(), StartError> {
         let state = DataDirScan::read(files, MemberDir::EtcdSubdir)?;
         let marks =
             vec![(layout::IMPORTED, import_record(&state)), (layout::FORMER_MEMBER, vec![])];
-        let quarantine = Some(unused_quarantine(files, state.identity.unwrap_or(self.new_identity).node)?);
-        let member = StagedMember { markers: marks, quarantine, ..StagedMember::blank(self.new_identity) };
+        let quarantine =
+            Some(unused_quarantine(files, state.identity.unwrap_or(self.new_identity).node)?);
+        let member =
+            StagedMember { markers: marks, quarantine, ..StagedMember::blank(self.new_identity) };
         write_etcd_guard(files, MemberDir::EtcdSubdir)?;
-        member.stage(files, MemberDir::EtcdSubdir, self.options.segment_bytes).map_err(StartError::failed)?;
+        member
+            .stage(files, MemberDir::EtcdSubdir, self.options.segment_bytes)
+            .map_err(StartError::failed)?;
         self.events.extend(self.new_identity.cluster.map(StartEvent::JoinedMigratedCluster));
         Ok(())
     }
 
-    fn force(&mut self, files: &mut impl DataDirFiles, check: &ForceCheck) -> Result<(), StartError> {
-        let revision =
-            force::stage_log(files, check, &self.options, self.unix_ms, &mut self.prng)?;
+    fn force(
+        &mut self,
+        files: &mut impl DataDirFiles,
+        check: &ForceCheck,
+    ) -> Result<(), StartError> {
+        let revision = force::stage_log(files, check, &self.options, self.unix_ms, &mut self.prng)?;
         self.note_forced(revision);
         Ok(())
     }
@@ -400,20 +480,31 @@ impl StartSequence {
         self.events.push_back(StartEvent::Forced(revision));
     }
 
-    /// Turns a restored server into a member of the cluster that it has bootstrapped or found. If none is recorded, the server becomes the only member of its own cluster.
-    fn adopt(&mut self, files: &mut impl DataDirFiles, state: DataDirScan) -> Result<(), StartError> {
+    /// Turns a restored server into a member of the cluster that it has bootstrapped or found. If
+    /// none is recorded, the server becomes the only member of its own cluster.
+    fn adopt(
+        &mut self,
+        files: &mut impl DataDirFiles,
+        state: DataDirScan,
+    ) -> Result<(), StartError> {
         let old = state.member_dir;
         let own = state.identity.expect("a restored copy has an identity");
         let found = read_metadata(&FolderDisk(files, old.relative_path()));
         let alone = BootstrappedCluster {
             cluster: own.cluster.unwrap_or_else(|| random_cluster_id(&mut self.prng)),
-            initial_configuration: Some(found.map_err(|error| StartError::from_recovery_error(&error, old))?.configuration),
+            initial_configuration: Some(
+                found.map_err(|error| StartError::from_recovery_error(&error, old))?.configuration,
+            ),
             seed: None,
         };
 
-        let member_dir =
-            if state.etcd.is_some() || old == MemberDir::EtcdSubdir { old } else { self.options.preferred_member_dir() };
-        let BootstrappedCluster { cluster, initial_configuration: first, seed } = match state.state {
+        let member_dir = if state.etcd.is_some() || old == MemberDir::EtcdSubdir {
+            old
+        } else {
+            self.options.preferred_member_dir()
+        };
+        let BootstrappedCluster { cluster, initial_configuration: first, seed } = match state.state
+        {
             DirState::Restored { cluster_choice: Some(recorded_choice), .. } => *recorded_choice,
             _ => alone.clone(),
         };
@@ -438,15 +529,16 @@ impl StartSequence {
             first: first.map(|first| (copy, first)),
             markers: Vec::new(),
         };
-        member.stage(files, member_dir, self.options.segment_bytes).map(drop).map_err(
-            |error| match error {
+        member.stage(files, member_dir, self.options.segment_bytes).map(drop).map_err(|error| {
+            match error {
                 StageError::Disk(cause) => StartError::failed(cause),
                 StageError::State(cause) => StartError::corrupt_restore("the restored data", cause),
-            },
-        )
+            }
+        })
     }
 
-    /// Prepares the replica from the recovered data. If the data is corrupt, starts asking for permission to heal instead.
+    /// Prepares the replica from the recovered data. If the data is corrupt, starts asking for
+    /// permission to heal instead.
     fn open(
         &mut self,
         files: &mut impl DataDirFiles,
@@ -457,12 +549,16 @@ impl StartSequence {
         let (start_error, finding) = match (self.options.corruption.take(), log) {
             (Some(finding), _) => (StartError::corrupt(&finding, member_dir), finding),
             (None, Ok(recovered_log)) => {
-                return self.prepare_replica(files, state, advertised, copy_status, recovered_log).map(Some);
+                return self
+                    .prepare_replica(files, state, advertised, copy_status, recovered_log)
+                    .map(Some);
             }
             (None, Err(error)) if !error.is_corruption() => {
                 return Err(StartError::from_recovery_error(&error, member_dir));
             }
-            (None, Err(error)) => (StartError::from_recovery_error(&error, member_dir), error.without_advice()),
+            (None, Err(error)) => {
+                (StartError::from_recovery_error(&error, member_dir), error.without_advice())
+            }
         };
         if self.options.settings.heal_timeout_ms == 0 {
             return Err(start_error);
@@ -470,7 +566,8 @@ impl StartSequence {
 
         self.events.push_back(StartEvent::Corrupt(finding));
         let disk = FolderDisk(&*files, member_dir.relative_path());
-        let remains = read_metadata(&disk).map_err(|error| StartError::from_recovery_error(&error, member_dir))?;
+        let remains = read_metadata(&disk)
+            .map_err(|error| StartError::from_recovery_error(&error, member_dir))?;
         let requester = HealRequester::new(
             self.new_identity.node,
             &self.options,
@@ -483,7 +580,8 @@ impl StartSequence {
         Ok(None)
     }
 
-    /// Quarantines the corrupt files, and continues under the `new_identity` identity that the leader has admitted.
+    /// Quarantines the corrupt files, and continues under the `new_identity` identity that the
+    /// leader has admitted.
     fn heal(
         &mut self,
         files: &mut impl DataDirFiles,
@@ -491,14 +589,19 @@ impl StartSequence {
         members: Vec<String>,
     ) -> io::Result<()> {
         let member_dir = DataDirScan::read(files, self.options.preferred_member_dir())?.member_dir;
-        // Delete the preallocated spare segments. They hold no data, and the new copy needs the space.
+        // Delete the preallocated spare segments. They hold no data, and the new copy needs the
+        // space.
         for name in files.names(member_dir.relative_path())? {
             if let Some(FileName::Spare(_)) = FileName::parse(&name) {
                 files.remove_if_exists(&member_dir.path(&name))?;
             }
         }
 
-        let quarantine = switch::move_to_quarantine(files, member_dir, QuarantineDir::Corrupt(new_identity.node))?;
+        let quarantine = switch::move_to_quarantine(
+            files,
+            member_dir,
+            QuarantineDir::Corrupt(new_identity.node),
+        )?;
         self.events.push_back(StartEvent::Healing(quarantine));
         self.seeds.extend(members.into_iter().filter(|_| !self.options.has_others));
         self.new_identity = new_identity;
@@ -528,7 +631,8 @@ impl StartSequence {
         markers::update_state(files, &state, &self.options)?;
         // Only log a failure here, because a full disk must not keep a member from running.
         let remembered = record_etcd_files(files, &state, self.options.preferred_member_dir());
-        self.events.extend(remembered.err().map(|error| StartEvent::MarkerWriteFailed(error.to_string())));
+        self.events
+            .extend(remembered.err().map(|error| StartEvent::MarkerWriteFailed(error.to_string())));
 
         let (storage, first_ops, recovered) = self.recover(recovered_log);
         let has_data = recovered.snapshot.index > Index(0) || recovered.stored.count() > 0;
@@ -538,16 +642,19 @@ impl StartSequence {
         let has_belonged = state.is_former_member || storage.identity().cluster.is_some();
         let is_blank = has_belonged && recovered.snapshot.index == Index(0);
         if is_blank && state.member_dir == MemberDir::EtcdSubdir {
-            // After a migration from etcd, the flags may name none of the members that have the data. Add the members in etcd's database as seeds.
+            // After a migration from etcd, the flags may name none of the members that have the
+            // data. Add the members in etcd's database as seeds.
             self.seeds.extend(files.etcd_member()?.into_iter().flat_map(|member| member.others));
         }
 
         let is_forced = self.options.settings.force_new_cluster && !state.is_force_spent;
-        let restored = state.restored.and_then(Result::ok).map(|copy| RestoreRecord { is_forced, ..copy });
+        let restored =
+            state.restored.and_then(Result::ok).map(|copy| RestoreRecord { is_forced, ..copy });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         self.seeds.extend(self.options.rejoin.iter().flat_map(|rejoin| rejoin.seeds.clone()));
 
-        // A step of `mokv recover` can fail after the new files are complete. So derive its outcome from the cluster id on disk, not from the errors.
+        // A step of `mokv recover` can fail after the new files are complete. So derive its outcome
+        // from the cluster id on disk, not from the errors.
         let recovery = self.order.take().map(|(order, reason)| match storage.identity().cluster {
             Some(cluster) if cluster.0 != order.log.cluster => Ok(recovered.snapshot.revision),
             _ => Err(reason),
@@ -579,17 +686,31 @@ impl StartSequence {
         &mut self,
         recovered_log: Option<RecoveredState<StoredLogSummary>>,
     ) -> (DurableStorage, Vec<DiskOp>, raft::RecoveredRaftState) {
-        let Some(RecoveredState { storage, identity, hard_state, snapshot, entries, repairs, report }) =
-            recovered_log
+        let Some(RecoveredState {
+            storage,
+            identity,
+            hard_state,
+            snapshot,
+            entries,
+            repairs,
+            report,
+        }) = recovered_log
         else {
             self.events.push_back(StartEvent::NewServer(self.new_identity.node));
-            let (storage, first_ops) = DurableStorage::create(self.new_identity, self.options.segment_bytes);
+            let (storage, first_ops) =
+                DurableStorage::create(self.new_identity, self.options.segment_bytes);
             return (storage, first_ops, raft::RecoveredRaftState::default());
         };
         let snapshot = snapshot.unwrap_or_default();
-        self.events.extend(report.torn_block.map(|(file, offset)| StartEvent::TornWrite(file, offset)));
-        self.events.push_back(StartEvent::Recovered(identity.node, entries.count(), snapshot.index));
-        let log = raft::RecoveredRaftState { hard_state, snapshot, stored: entries, entries: Vec::new() };
+        self.events
+            .extend(report.torn_block.map(|(file, offset)| StartEvent::TornWrite(file, offset)));
+        self.events.push_back(StartEvent::Recovered(
+            identity.node,
+            entries.count(),
+            snapshot.index,
+        ));
+        let log =
+            raft::RecoveredRaftState { hard_state, snapshot, stored: entries, entries: Vec::new() };
         (storage, repairs, log)
     }
 }

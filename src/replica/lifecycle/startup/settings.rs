@@ -1,16 +1,18 @@
-//! Derives the start options and the replica's configuration from the operator's settings. The server and the simulator share this code.
+//! Derives the start options and the replica's configuration from the operator's settings. The
+//! server and the simulator share this code.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::address::PeerSettings;
 use super::replica_start::ReplicaStart;
 use super::table::StartOptions;
-use crate::replica::config::{ReplicaConfig, MemberSettings, ReplicaTuning};
+use crate::replica::config::{MemberSettings, ReplicaConfig, ReplicaTuning};
 use crate::storage::SEGMENT_BYTES;
-use crate::types::{ClusterId, MemberEntry, AdaptiveTiming};
+use crate::types::{AdaptiveTiming, ClusterId, MemberEntry};
 use crate::{gossip, raft};
 
-/// The settings of a replica, with the values that its driver derives from the machine and from other settings.
+/// The settings of a replica, with the values that its driver derives from the machine and from
+/// other settings.
 #[derive(Clone, Debug)]
 pub struct EffectiveSettings {
     /// The settings that are used as the operator gave them.
@@ -56,7 +58,8 @@ impl EffectiveSettings {
 
     /// Returns the configuration of the replica, whose own socket address is `addr`.
     ///
-    /// The wall-clock time `unix_ms` becomes its gossip incarnation number, which thus exceeds those of earlier runs (SWIM §4.2).
+    /// The wall-clock time `unix_ms` becomes its gossip incarnation number, which thus exceeds
+    /// those of earlier runs (SWIM §4.2).
     #[must_use]
     pub fn config(
         &self,

@@ -1,20 +1,23 @@
-//! Records in the data directory why a replica has stopped, so that the next start continues from there.
+//! Records in the data directory why a replica has stopped, so that the next start continues from
+//! there.
 
 use std::io;
 
-use super::directory::files::{DurableFileOps, DataDirFiles};
+use super::directory::files::{DataDirFiles, DurableFileOps};
 use super::directory::layout::{self, MemberDir};
-use super::stage::{StagedMember, write_etcd_guard};
 use super::directory::switch::{move_to_quarantine, remove_excess_files, unused_quarantine};
+use super::stage::{StagedMember, write_etcd_guard};
 use crate::prng::Prng;
 use crate::replica::action::{AfterRemoval, ShutdownReason};
 use crate::storage::ServerIdentity;
 use crate::types::NodeId;
 
-/// Updates the data directory after the server `node` has stopped writing to it. Returns the path of the quarantine directory, if its files were quarantined.
+/// Updates the data directory after the server `node` has stopped writing to it. Returns the path
+/// of the quarantine directory, if its files were quarantined.
 ///
 /// # Errors
-/// When the directory cannot be written. The next start then finishes the change, or the server runs into the same shutdown reason again.
+/// When the directory cannot be written. The next start then finishes the change, or the server
+/// runs into the same shutdown reason again.
 pub fn record_shutdown(
     files: &mut impl DataDirFiles,
     member_dir: MemberDir,
@@ -27,20 +30,28 @@ pub fn record_shutdown(
             match after {
                 AfterRemoval::Stop => {}
                 AfterRemoval::StayOut => files.create_marker(layout::REMOVED_BY_API)?,
-                AfterRemoval::Fail | AfterRemoval::Rejoin(_) => remove_excess_files(files, member_dir)?,
+                AfterRemoval::Fail | AfterRemoval::Rejoin(_) => {
+                    remove_excess_files(files, member_dir)?
+                }
             }
             let quarantine = unused_quarantine(files, node)?;
             return move_to_quarantine(files, member_dir, quarantine).map(Some);
         }
         ShutdownReason::Fenced(text) => mark_fenced(files, member_dir, text)?,
         ShutdownReason::Bootstrapped(cluster_choice) => {
-            // Write the guard file before recording the cluster. Once this member has entered the new cluster, etcd must not be able to start on the directory.
+            // Write the guard file before recording the cluster. Once this member has entered the
+            // new cluster, etcd must not be able to start on the directory.
             write_etcd_guard(files, member_dir)?;
-            files.replace_atomically(&member_dir.path(layout::CHOSEN_CLUSTER), cluster_choice.encode())?;
+            files.replace_atomically(
+                &member_dir.path(layout::CHOSEN_CLUSTER),
+                cluster_choice.encode(),
+            )?;
         }
         ShutdownReason::RestartEmpty(cluster) => {
-            // Draw a new node id, because quarantines and gossip assume that a node id never changes its cluster.
-            let identity = ServerIdentity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
+            // Draw a new node id, because quarantines and gossip assume that a node id never
+            // changes its cluster.
+            let identity =
+                ServerIdentity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
             StagedMember::blank(identity)
                 .stage(files, member_dir, segment_bytes)
                 .map_err(io::Error::other)?;
@@ -49,8 +60,13 @@ pub fn record_shutdown(
     Ok(None)
 }
 
-/// Writes the marker file that prevents a fenced member from starting. It contains `text` for the operator, or is empty if the disk is full.
-pub(super) fn mark_fenced(files: &mut impl DataDirFiles, member_dir: MemberDir, text: String) -> io::Result<()> {
+/// Writes the marker file that prevents a fenced member from starting. It contains `text` for the
+/// operator, or is empty if the disk is full.
+pub(super) fn mark_fenced(
+    files: &mut impl DataDirFiles,
+    member_dir: MemberDir,
+    text: String,
+) -> io::Result<()> {
     let path = member_dir.path(layout::FENCED);
     files.replace_atomically(&path, text).or_else(|_| files.create_marker(&path))
 }
@@ -66,7 +82,8 @@ pub fn resume(files: &mut impl DataDirFiles, member_dir: MemberDir) -> io::Resul
     Ok(was_fenced)
 }
 
-/// Records that the store has been within its quota, so that later starts enforce the quota whatever the size of the store.
+/// Records that the store has been within its quota, so that later starts enforce the quota
+/// whatever the size of the store.
 ///
 /// # Errors
 /// When the directory cannot be written.

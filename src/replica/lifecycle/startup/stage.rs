@@ -1,19 +1,22 @@
-//! Writes the files of a restored, forced or newly bootstrapped member into a staging folder. `switch` later moves them into place.
+//! Writes the files of a restored, forced or newly bootstrapped member into a staging folder.
+//! `switch` later moves them into place.
 
 use std::io;
 
 use bytes::Bytes;
 
 use super::address::AdvertisedAddress;
-use super::directory::files::{RestoreInput, BoxedError, DurableFileOps, FileOp, DataDirFiles, SnapshotPartStream, join};
+use super::directory::files::{
+    BoxedError, DataDirFiles, DurableFileOps, FileOp, RestoreInput, SnapshotPartStream, join,
+};
 use super::directory::layout::{self, MemberDir, QuarantineDir};
 use super::table::StartOptions;
 use crate::replica::config::RestoreRecord;
 use crate::storage::{
-    BLOCK_BYTES, DiskOp, ServerIdentity, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,
-    SnapshotSource, DurableStorage,
+    BLOCK_BYTES, DiskOp, DurableStorage, ServerIdentity, SnapshotDecoder, SnapshotEncoder,
+    SnapshotError, SnapshotPart, SnapshotSource,
 };
-use crate::types::{Configuration, Index, Revision, MemberList, MemberEntry, SnapshotMeta, Term};
+use crate::types::{Configuration, Index, MemberEntry, MemberList, Revision, SnapshotMeta, Term};
 
 /// The number of bytes that are read from a file at once.
 const READ_CHUNK_BYTES: u64 = 1 << 20;
@@ -39,15 +42,18 @@ impl StageError {
 /// The contents of the files to stage for a new member.
 pub(super) struct StagedMember {
     pub(super) identity: ServerIdentity,
-    /// The store's state and the configuration with which the cluster begins, or `None` if the member will receive them from the leader.
+    /// The store's state and the configuration with which the cluster begins, or `None` if the
+    /// member will receive them from the leader.
     pub(super) first: Option<(StagedOrigin, Configuration)>,
     /// The names and contents of the member's marker files.
     pub(super) markers: Vec<(&'static str, Vec<u8>)>,
-    /// The quarantine directory for the old files. `None` if they have the same data as the new files, and can be deleted.
+    /// The quarantine directory for the old files. `None` if they have the same data as the new
+    /// files, and can be deleted.
     pub(super) quarantine: Option<QuarantineDir>,
 }
 
-/// The source of the state that is staged: a stream of snapshot parts, or a file in the data directory.
+/// The source of the state that is staged: a stream of snapshot parts, or a file in the data
+/// directory.
 pub(super) enum StagedOrigin {
     Parts(SnapshotPartStream),
     File(Box<SnapshotFileSource>),
@@ -85,7 +91,9 @@ impl SnapshotFileSource {
 
 impl StagedOrigin {
     pub(super) fn from_file(path: String) -> StagedOrigin {
-        StagedOrigin::File(SnapshotFileSource { path, read_bytes: 0, decoder: SnapshotDecoder::new() }.into())
+        StagedOrigin::File(
+            SnapshotFileSource { path, read_bytes: 0, decoder: SnapshotDecoder::new() }.into(),
+        )
     }
 
     fn next(&mut self, files: &impl DataDirFiles) -> Result<SnapshotPart, StageError> {
@@ -97,7 +105,8 @@ impl StagedOrigin {
         }
     }
 
-    /// Passes the next part after the header to `encoder`, and returns the encoded bytes. As with [`encode`], `encoder` becomes `None` after the footer.
+    /// Passes the next part after the header to `encoder`, and returns the encoded bytes. As with
+    /// [`encode`], `encoder` becomes `None` after the footer.
     fn copy(
         &mut self,
         files: &impl DataDirFiles,
@@ -111,7 +120,8 @@ impl StagedOrigin {
         Ok(vec![chunk])
     }
 
-    /// Reads the source to its end. Some sources verify their file only then, so this can still report corruption.
+    /// Reads the source to its end. Some sources verify their file only then, so this can still
+    /// report corruption.
     fn finish(self) -> Result<(), StageError> {
         let StagedOrigin::Parts(mut parts) = self else { return Ok(()) };
         parts.try_for_each(|part| part.map(drop)).map_err(StageError::State)
@@ -152,14 +162,22 @@ impl StagedMember {
         let RestoreInput { parts, origin, bytes, listed, others: reservations, etcd_id } = backup;
         let others = reservations.iter().filter_map(MemberEntry::overridden_addr).collect();
         let node = identity.node.0;
-        let marker = RestoreRecord { node, origin, bytes, listed, others, etcd_id, is_forced: false };
+        let marker =
+            RestoreRecord { node, origin, bytes, listed, others, etcd_id, is_forced: false };
         let marker = serde_json::to_vec(&marker).expect("these are plain values");
         let member_list = MemberList { entries: reservations, origin, ..MemberList::default() };
-        let alone = StagedMember::alone(identity, options, advertised, StagedOrigin::Parts(parts), member_list);
+        let alone = StagedMember::alone(
+            identity,
+            options,
+            advertised,
+            StagedOrigin::Parts(parts),
+            member_list,
+        );
         StagedMember { markers: vec![(layout::RESTORED, marker)], ..alone }
     }
 
-    /// Writes all files into the staging folder of `member_dir`, marks them as ready, and returns the revision of the state. If writing the files fails, the staging folder is deleted.
+    /// Writes all files into the staging folder of `member_dir`, marks them as ready, and returns
+    /// the revision of the state. If writing the files fails, the staging folder is deleted.
     pub(super) fn stage(
         self,
         files: &mut impl DataDirFiles,
@@ -170,8 +188,9 @@ impl StagedMember {
         let quarantine = self.quarantine.map_or_default(QuarantineDir::name);
         files.remove_if_exists(&dir)?;
         // Ignore an error from the cleanup, because the first error names the real cause.
-        let revision =
-            self.write(files, &dir, segment_bytes).inspect_err(|_| drop(files.remove_if_exists(&dir)))?;
+        let revision = self
+            .write(files, &dir, segment_bytes)
+            .inspect_err(|_| drop(files.remove_if_exists(&dir)))?;
         files.replace_atomically(&join(&dir, layout::READY), quarantine)?;
         Ok(revision)
     }
@@ -195,14 +214,19 @@ impl StagedMember {
     }
 }
 
-/// Writes the guard file, which stops etcd from starting on this directory, if the member's files are in `member/mokv`. A guard file that a failed attempt has left incomplete is written again.
+/// Writes the guard file, which stops etcd from starting on this directory, if the member's files
+/// are in `member/mokv`. A guard file that a failed attempt has left incomplete is written again.
 pub fn write_etcd_guard(files: &mut impl DataDirFiles, member_dir: MemberDir) -> io::Result<()> {
     if member_dir == MemberDir::DataDir {
         return Ok(());
-    } else if files.len_bytes(layout::GUARD).is_ok_and(|len_bytes| len_bytes >= layout::GUARD_TEXT.len() as u64) {
+    } else if files
+        .len_bytes(layout::GUARD)
+        .is_ok_and(|len_bytes| len_bytes >= layout::GUARD_TEXT.len() as u64)
+    {
         return files.sync("member/wal");
     }
-    // Create `member/snap` too, because some start scripts for etcd empty a data directory that lacks it.
+    // Create `member/snap` too, because some start scripts for etcd empty a data directory that
+    // lacks it.
     files.make_dirs("member/snap")?;
     files.make_dirs("member/wal")?;
     files.replace_atomically(layout::GUARD, layout::GUARD_TEXT)
@@ -258,7 +282,8 @@ pub fn snapshot_bytes<E>(parts: impl Iterator<Item = Result<SnapshotPart, E>>) -
     Ok(bytes as u64)
 }
 
-/// Encodes a snapshot part other than the header. The footer finishes the snapshot, and leaves `encoder` as `None`.
+/// Encodes a snapshot part other than the header. The footer finishes the snapshot, and leaves
+/// `encoder` as `None`.
 fn encode(encoder: &mut Option<SnapshotEncoder>, part: SnapshotPart) -> Vec<Bytes> {
     let open = encoder.as_mut().expect("the snapshot has begun, and has not ended");
     match part {

@@ -19,8 +19,8 @@ use std::net::SocketAddr;
 use super::address::PeerSettings;
 use super::directory::files::EtcdFiles;
 use super::directory::layout::{self, MemberDir};
+use super::directory::state::{DataDirScan, DirState, StagingProgress};
 use super::error::StartError;
-use super::directory::state::{DirState, DataDirScan, StagingProgress};
 use crate::replica::config::{InitialState, MemberSettings};
 use crate::replica::config::{RejoinPlan, RestoreRecord};
 use crate::replica::lifecycle::membership::join::join_filter::is_local;
@@ -28,7 +28,8 @@ use crate::replica::lifecycle::membership::recovery::RecoveryOrder;
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{ClusterMember, NodeId, ServerDescription};
 
-/// The inputs of a start, apart from the data directory: the settings, and the reason why this process restarts its replica, if it does.
+/// The inputs of a start, apart from the data directory: the settings, and the reason why this
+/// process restarts its replica, if it does.
 #[derive(Clone, Debug)]
 pub struct StartOptions {
     /// The operator's settings.
@@ -45,9 +46,11 @@ pub struct StartOptions {
     pub seeds: Vec<String>,
     /// The corruption that the previous replica of this process found while it was running.
     pub corruption: Option<String>,
-    /// Set if the dead-member timeout has just removed the previous replica of this process, so that this one rejoins.
+    /// Set if the dead-member timeout has just removed the previous replica of this process, so
+    /// that this one rejoins.
     pub rejoin: Option<RejoinPlan>,
-    /// Set if `mokv recover` has just stopped the previous replica, so that this start forces a new cluster.
+    /// Set if `mokv recover` has just stopped the previous replica, so that this start forces a new
+    /// cluster.
     pub recovery: Option<RecoveryOrder>,
     /// The size of a segment of the log.
     pub segment_bytes: u64,
@@ -60,7 +63,8 @@ impl StartOptions {
         if self.settings.has_data_in_member { MemberDir::EtcdSubdir } else { MemberDir::DataDir }
     }
 
-    /// Returns this server's member record for a Raft configuration, with `peer_addr` as its peer address.
+    /// Returns this server's member record for a Raft configuration, with `peer_addr` as its peer
+    /// address.
     pub(super) fn to_member(&self, peer_addr: &str) -> ClusterMember {
         let MemberSettings { node_name: name, advertise_rpc_addr: rpc_addr, .. } =
             self.settings.clone();
@@ -75,21 +79,28 @@ impl StartOptions {
         }
     }
 
-    /// Returns the restored data in `dir`, if the server should listen for peers before it bootstraps alone. That is the case if the restore lists no members, but other restored servers could have this server as their seed.
-    pub(super) fn restore_without_peers<'a>(&self, dir: &'a DataDirScan) -> Option<&'a RestoreRecord> {
+    /// Returns the restored data in `dir`, if the server should listen for peers before it
+    /// bootstraps alone. That is the case if the restore lists no members, but other restored
+    /// servers could have this server as their seed.
+    pub(super) fn restore_without_peers<'a>(
+        &self,
+        dir: &'a DataDirScan,
+    ) -> Option<&'a RestoreRecord> {
         let is_lone = dir.state == DirState::Restored { listed: 0, cluster_choice: None };
         let may_have_peers =
             is_lone && !self.settings.force_new_cluster && !is_local(&self.peers.addr);
         if may_have_peers { dir.restored.iter().flatten().next() } else { None }
     }
 
-    /// Returns whether a server that was restored for `listed` members bootstraps alone, without a Paxos round.
+    /// Returns whether a server that was restored for `listed` members bootstraps alone, without a
+    /// Paxos round.
     pub(super) fn bootstraps_alone(&self, listed: usize) -> bool {
         listed <= 1 && !self.has_others
     }
 }
 
-/// One step of a start. `Open` and `Fail` end the start; after any other step, the directory is read again to choose the next.
+/// One step of a start. `Open` and `Fail` end the start; after any other step, the directory is
+/// read again to choose the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartStep {
     /// Move the remaining files of a member directory into the quarantine directory at this path.
@@ -100,11 +111,14 @@ pub enum StartStep {
     Switch(MemberDir),
     /// Stage the data that `etcdutl` has restored, or that a frozen etcd has left.
     Import,
-    /// Ask whether the other members have migrated from etcd, and join them if so. Otherwise fail with this error.
+    /// Ask whether the other members have migrated from etcd, and join them if so. Otherwise fail
+    /// with this error.
     AskToJoinMigrated(StartError),
-    /// Bring a directory that release 0.3.0 has left up to date. Only `legacy.rs` chooses this step.
+    /// Bring a directory that release 0.3.0 has left up to date. Only `legacy.rs` chooses this
+    /// step.
     Convert(LegacyConversion),
-    /// Check that the old cluster no longer works, and then stage this member's data as a new cluster.
+    /// Check that the old cluster no longer works, and then stage this member's data as a new
+    /// cluster.
     Force,
     /// Turn the restored server into a member of the cluster that it has bootstrapped or found.
     Adopt,
@@ -157,14 +171,18 @@ pub(super) fn next_step(dir: &DataDirScan, options: &StartOptions) -> StartStep 
             let mark = format!("{path}/{}", dir.member_dir.path(layout::RESTORED));
             StartStep::Fail(StartError::corrupt_restore(&mark, cause))
         }
-        // The cluster is already chosen, and the other initial members rely on this server's id. So enter it, whatever the settings say now.
+        // The cluster is already chosen, and the other initial members rely on this server's id. So
+        // enter it, whatever the settings say now.
         DirState::Restored { cluster_choice: Some(_), .. } => StartStep::Adopt,
         DirState::Restored { listed, .. } if options.bootstraps_alone(*listed) => StartStep::Adopt,
-        // Run the bootstrap Paxos even with `force-new-cluster`. Otherwise the other restored servers would bootstrap a second cluster.
+        // Run the bootstrap Paxos even with `force-new-cluster`. Otherwise the other restored
+        // servers would bootstrap a second cluster.
         DirState::Restored { .. } => StartStep::Open,
 
         DirState::Member(_) if options.recovery.is_some() => StartStep::Force,
-        DirState::Healing if forces => StartStep::Fail(StartError::still_healing(path, &dir.awaited_quarantines)),
+        DirState::Healing if forces => {
+            StartStep::Fail(StartError::still_healing(path, &dir.awaited_quarantines))
+        }
         _ if forces && dir.has_data => StartStep::Force,
         DirState::Healing
         | DirState::Member(_)
@@ -175,16 +193,19 @@ pub(super) fn next_step(dir: &DataDirScan, options: &StartOptions) -> StartStep 
     }
 }
 
-/// Returns whether the etcd member in this directory may have peers that have migrated to mökv without it.
+/// Returns whether the etcd member in this directory may have peers that have migrated to mökv
+/// without it.
 fn may_have_migrated_peers(dir: &DataDirScan, etcd: EtcdFiles, options: &StartOptions) -> bool {
-    // An empty peer list proves nothing if the member may have been emptied: its database may then list no members, and neither do the flags of a cluster's first member.
+    // An empty peer list proves nothing if the member may have been emptied: its database may then
+    // list no members, and neither do the flags of a cluster's first member.
     let may_be_emptied =
         !dir.has_data && (options.has_others || !etcd.has_keys() && !is_local(&options.peers.addr));
     dir.etcd_member.as_ref().is_some_and(|member| !member.others.is_empty() || may_be_emptied)
 }
 
 impl StartStep {
-    /// Returns whether the step only finishes earlier work. Such a step reads no stored address, so the address chosen with it is not final.
+    /// Returns whether the step only finishes earlier work. Such a step reads no stored address, so
+    /// the address chosen with it is not final.
     #[must_use]
     pub fn is_preliminary(&self) -> bool {
         use StartStep::{Adopt, Convert, DropStaged, FinishQuarantine, Switch};
@@ -200,7 +221,8 @@ impl StartStep {
 }
 
 impl DataDirScan {
-    /// Returns the reason why a server in this directory must not bootstrap an empty cluster, even if its settings allow that.
+    /// Returns the reason why a server in this directory must not bootstrap an empty cluster, even
+    /// if its settings allow that.
     pub(super) fn bootstrap_ban(&self, options: &StartOptions) -> Option<ClusterWaitReason> {
         let has_cluster = self.identity.is_some_and(|identity| identity.cluster.is_some());
         let has_lost_flags = options.settings.initial_state == Some(InitialState::Omitted);
@@ -217,7 +239,9 @@ impl DataDirScan {
     #[must_use]
     pub fn describe_open_step(&self, options: &StartOptions) -> &'static str {
         match self.state {
-            DirState::Restored { .. } if options.settings.force_new_cluster && !self.is_force_spent => {
+            DirState::Restored { .. }
+                if options.settings.force_new_cluster && !self.is_force_spent =>
+            {
                 "founds a cluster with the servers that answer, or joins theirs"
             }
             DirState::Restored { .. } if self.frozen_import().is_some() => {
@@ -256,14 +280,18 @@ impl fmt::Display for StartStep {
             StartStep::DropStaged(_) => "deletes the files of an unfinished restore or force",
             StartStep::Switch(_) => "finishes replacing its data",
             StartStep::Import => "takes the restored data over, and sets any other data aside",
-            StartStep::AskToJoinMigrated(_) => "is refused, unless the other members have moved and serve",
+            StartStep::AskToJoinMigrated(_) => {
+                "is refused, unless the other members have moved and serve"
+            }
             StartStep::Convert(LegacyConversion::IgnoreRestore) => {
                 "keeps its data and ignores the older restore, as 0.3.0 does"
             }
             StartStep::Convert(LegacyConversion::FinishForce) => {
                 "finishes the interrupted force of release 0.3.0"
             }
-            StartStep::Force => "forces a new cluster of this data, unless another member has a leader",
+            StartStep::Force => {
+                "forces a new cluster of this data, unless another member has a leader"
+            }
             StartStep::Adopt => "makes the restored data that of its new cluster",
             StartStep::Open => "runs",
             StartStep::Fail(error) => return write!(f, "is refused: {}", error.cause),

@@ -1,6 +1,7 @@
 //! A map from call tokens to large values that stores the values contiguously, in a slab.
 //!
-//! A hash table would scatter the calls of one pipeline message in memory, and every processing stage would have a cache miss per call.
+//! A hash table would scatter the calls of one pipeline message in memory, and every processing
+//! stage would have a cache miss per call.
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;

@@ -27,7 +27,7 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use http::request::Parts;
 
-use super::backend::{ServiceBackend, OutputInbox};
+use super::backend::{OutputInbox, ServiceBackend};
 use super::body::{BodyReader, RequestBudgets};
 use super::call::{OpenCall, ReceivingCall, SendingCall, WaitingCall};
 use super::call_memory::CallMemory;
@@ -37,14 +37,15 @@ use super::exchange::{AbortReason, HttpResponder};
 use super::grpc::framing::{PREFIX_BYTES, put_prefix};
 use super::grpc::{self, GrpcDialect};
 use super::observe::CallEnd;
-use super::response_writer::ResponseWriter;
 use super::port::{PortState, RemoteClient};
 use super::ready::ReadyStreams;
+use super::response_writer::ResponseWriter;
 use super::route::{CallOptions, RequestRoute, route};
 use super::slots::ConnectionUsage;
 use super::streaming::{NextStep, StreamingResponse};
 use crate::service::{
-    EncodeResponse, Error, CallInput, Method, MethodMode, WriteOutcome, CallOutput, OverloadCause, Response, CallShape, ClientIdentity,
+    CallInput, CallOutput, CallShape, ClientIdentity, EncodeResponse, Error, Method, MethodMode,
+    OverloadCause, Response, WriteOutcome,
 };
 use dense_map::DenseMap;
 use pipeline::{OpenPipelinedCall, PipelineState};
@@ -53,7 +54,9 @@ use pipeline::{OpenPipelinedCall, PipelineState};
 const RESPONSE_BUFFER_BYTES: usize = 4 << 10;
 const TOO_MANY_CALLS: Error = Error::Overloaded(OverloadCause::OpenCalls);
 
-/// All open calls of one connection. Each call is identified by a token, a number that is unique within the connection, and is in exactly one of `receiving`, `waiting`, `sending` and `pipelined`.
+/// All open calls of one connection. Each call is identified by a token, a number that is unique
+/// within the connection, and is in exactly one of `receiving`, `waiting`, `sending` and
+/// `pipelined`.
 pub(super) struct ConnectionCalls<B: ServiceBackend, R: HttpResponder> {
     port: Rc<PortState<B>>,
     remote: RemoteClient,
@@ -61,7 +64,8 @@ pub(super) struct ConnectionCalls<B: ServiceBackend, R: HttpResponder> {
     inbox: Rc<OutputInbox>,
     budgets: RequestBudgets,
     memory: CallMemory,
-    /// The buffer into which small responses are encoded. Each is then split off, so that many share one allocation.
+    /// The buffer into which small responses are encoded. Each is then split off, so that many
+    /// share one allocation.
     encode_buffer: BytesMut,
     next_token: u64,
     receiving: BTreeMap<u64, ReceivingCall<R>>,
@@ -78,18 +82,27 @@ pub(super) struct ConnectionCalls<B: ServiceBackend, R: HttpResponder> {
     /// The number that this connection currently contributes to [`PortState::incomplete_requests`].
     reported_request_count: usize,
     is_draining: bool,
-    /// The number of bytes that can still be written to the socket's send buffer in this pass. Responses that do not fit wait in `sending`.
+    /// The number of bytes that can still be written to the socket's send buffer in this pass.
+    /// Responses that do not fit wait in `sending`.
     writable_bytes: usize,
-    /// The time for which the client has read nothing from its socket, although bytes were waiting for it.
+    /// The time for which the client has read nothing from its socket, although bytes were waiting
+    /// for it.
     unread_ms: u64,
-    /// The start time of the current pass of the connection's loop. All calls that begin or end in the pass use it, which saves reading the clock for each.
+    /// The start time of the current pass of the connection's loop. All calls that begin or end in
+    /// the pass use it, which saves reading the clock for each.
     now: Instant,
-    /// The time of the last response or end of a call, from which idleness is measured. See [`ConnectionUsage::last_used`].
+    /// The time of the last response or end of a call, from which idleness is measured. See
+    /// [`ConnectionUsage::last_used`].
     last_used: Instant,
 }
 
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
-    pub(super) fn new(port: Rc<PortState<B>>, remote: RemoteClient, accepted_at: Instant, waker: Waker) -> Self {
+    pub(super) fn new(
+        port: Rc<PortState<B>>,
+        remote: RemoteClient,
+        accepted_at: Instant,
+        waker: Waker,
+    ) -> Self {
         let budgets = RequestBudgets::new(&port, remote.origin);
         ConnectionCalls {
             credentials: CredentialReader::new(remote.user, port.config.jwt.clone()),
@@ -121,12 +134,14 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         !self.inbox.is_empty()
     }
 
-    /// Returns true if responses are ready to continue, but have not been written, for example because the socket's send buffer was full.
+    /// Returns true if responses are ready to continue, but have not been written, for example
+    /// because the socket's send buffer was full.
     pub(super) fn has_ready_responses(&self) -> bool {
         self.ready.len() > 0
     }
 
-    /// Ends the calls that have no natural end, such as watches, because the server shuts down. Their clients then resume them at another member.
+    /// Ends the calls that have no natural end, such as watches, because the server shuts down.
+    /// Their clients then resume them at another member.
     pub(super) fn drain(&mut self) {
         self.is_draining = true;
 
@@ -141,7 +156,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         for (token, watch) in Vec::from_iter(endless.map(|call| (call.token, watch_of(call)))) {
             match (self.pipelines.get_mut(&token), watch) {
                 (Some(pipeline), _) => pipeline.stop(Ok(())),
-                // The service ends a watch stream itself, because an idle watch may need a final response first.
+                // The service ends a watch stream itself, because an idle watch may need a final
+                // response first.
                 (None, Some(id)) => self.port.backend.send(id, CallInput::Drain),
                 (None, None) => self.abort(token, |_| Error::ShuttingDown.into()),
             }
@@ -160,18 +176,21 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Resets the limit on decompression and translation work, at the start of the connection's time slice.
+    /// Resets the limit on decompression and translation work, at the start of the connection's
+    /// time slice.
     pub(super) fn begin_time_slice(&mut self) {
         self.budgets.work_bytes = 0;
     }
 
-    /// Records the time and the free space in the socket's send buffer, at the start of each pass of the connection's loop.
+    /// Records the time and the free space in the socket's send buffer, at the start of each pass
+    /// of the connection's loop.
     pub(super) fn begin_pass(&mut self, now: Instant, writable_bytes: usize) {
         self.now = now;
         self.writable_bytes = writable_bytes;
     }
 
-    /// Returns true if the client has left more error responses unread than its budget allows. First releases their charge if the socket's send buffer has space again.
+    /// Returns true if the client has left more error responses unread than its budget allows.
+    /// First releases their charge if the socket's send buffer has space again.
     pub(super) fn has_too_many_failures(&mut self, writable_bytes: usize) -> bool {
         if writable_bytes > 0 {
             self.memory.release_unsent_failures();
@@ -196,7 +215,10 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let source = self.remote.source(&head.headers);
         let call = self.new_call(options, source);
         let properties = method.row();
-        if !self.memory.try_reserve_call(self.open_call_count(), properties.mode == MethodMode::Renew) {
+        if !self
+            .memory
+            .try_reserve_call(self.open_call_count(), properties.mode == MethodMode::Renew)
+        {
             return self.fail(call, responder, TOO_MANY_CALLS.into());
         }
 
@@ -207,7 +229,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
 
         let decoder = call.options.decoder(self.budgets.txn, &head.headers);
-        let receiving = ReceivingCall { call, body: BodyReader::new(body, method, decoder), responder };
+        let receiving =
+            ReceivingCall { call, body: BodyReader::new(body, method, decoder), responder };
         if properties.shape == CallShape::Duplex {
             self.open_duplex(receiving)
         } else {
@@ -249,14 +272,18 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
 
     /// Ends the calls that the client has cancelled.
     pub(super) fn end_cancelled(&mut self, cx: &mut Context<'_>) {
-        let receiving = self.receiving.iter_mut().map(|(token, entry)| (*token, &mut entry.responder));
+        let receiving =
+            self.receiving.iter_mut().map(|(token, entry)| (*token, &mut entry.responder));
         let waiting = self.waiting.iter_mut().map(|(token, entry)| (*token, &mut entry.responder));
 
-        // A cancellation wakes a sending call, and `poll_sending` then ends it. But `poll_sending` does nothing while the socket's send buffer is full, so in that case check these calls here.
+        // A cancellation wakes a sending call, and `poll_sending` then ends it. But `poll_sending`
+        // does nothing while the socket's send buffer is full, so in that case check these calls
+        // here.
         let sending =
             self.sending.iter_mut().take(if self.writable_bytes == 0 { usize::MAX } else { 0 });
         let sending = sending.filter_map(|(token, entry)| {
-            entry.streaming
+            entry
+                .streaming
                 .writer
                 .responder
                 .is_cancelled(&mut Context::from_waker(&entry.waker))
@@ -283,9 +310,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Runs the periodic timeout checks, and fails the calls whose client sends or reads too slowly.
+    /// Runs the periodic timeout checks, and fails the calls whose client sends or reads too
+    /// slowly.
     ///
-    /// `has_read` is true if the client has read from its socket since the last tick, or no bytes are waiting for it. Returns true if the client has read nothing for too long, and the connection must be closed.
+    /// `has_read` is true if the client has read from its socket since the last tick, or no bytes
+    /// are waiting for it. Returns true if the client has read nothing for too long, and the
+    /// connection must be closed.
     pub(super) fn tick(&mut self, has_read: bool) -> bool {
         self.memory.shrink(self.open_call_count());
         self.pipelined.shrink();
@@ -294,10 +324,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let max_receiving = Duration::from_millis(limits.max_receiving_ms);
         // Requests that arrive too slowly.
         let unfinished = self.receiving.iter_mut().filter_map(|(token, receiving)| {
-            (receiving.body.blocks_others() || receiving.call.started_at + max_receiving < self.now).then_some(*token)
+            (receiving.body.blocks_others() || receiving.call.started_at + max_receiving < self.now)
+                .then_some(*token)
         });
 
-        // Responses that are not read, and streams whose stalled message holds budget that others need.
+        // Responses that are not read, and streams whose stalled message holds budget that others
+        // need.
         let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
             let StreamingResponse { writer, requests, .. } = &mut sending.streaming;
             requests.iter_mut().for_each(BodyReader::release_idle_budget);
@@ -318,9 +350,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.unread_ms > limits.max_unread_ms
     }
 
-    /// Returns the approximate number of open calls, including cancelled ones that the service has not ended yet.
+    /// Returns the approximate number of open calls, including cancelled ones that the service has
+    /// not ended yet.
     fn open_call_count(&self) -> usize {
-        self.receiving.len() + self.inbox.outstanding_calls().max(self.pipelined.len()) + self.sending.len()
+        self.receiving.len()
+            + self.inbox.outstanding_calls().max(self.pipelined.len())
+            + self.sending.len()
     }
 }
 
@@ -378,14 +413,16 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Opens a bidirectional stream. The service gets an empty first request, and later asks for the client's messages.
+    /// Opens a bidirectional stream. The service gets an empty first request, and later asks for
+    /// the client's messages.
     fn open_duplex(&mut self, ReceivingCall { mut call, body, responder }: ReceivingCall<R>) {
         match self.decode(&call, Bytes::new()) {
             Ok(request) => {
                 self.submit(&mut call, request, 0, None);
                 let sending = self.begin_sending(call, responder, Some(body));
                 if sending.call.options.method == Method::Pipeline {
-                    self.pipelines.insert(sending.call.token, PipelineState::new(sending.waker.clone()));
+                    self.pipelines
+                        .insert(sending.call.token, PipelineState::new(sending.waker.clone()));
                 }
                 self.sending.insert(sending.call.token, sending);
             }
@@ -393,11 +430,17 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Handles the first output of the service for a call: starts the response, fails the call, or records the result of a health check.
-    fn handle_first_output(&mut self, WaitingCall { mut call, responder }: WaitingCall<R>, output: CallOutput) {
+    /// Handles the first output of the service for a call: starts the response, fails the call, or
+    /// records the result of a health check.
+    fn handle_first_output(
+        &mut self,
+        WaitingCall { mut call, responder }: WaitingCall<R>,
+        output: CallOutput,
+    ) {
         match (output, call.page.take()) {
             (output, Some(mut page)) => {
-                // A health check reads no value, so its response is always small and arrives as `CallOutput::End`.
+                // A health check reads no value, so its response is always small and arrives as
+                // `CallOutput::End`.
                 page.record(if let CallOutput::End(result) = output { result } else { Ok(None) });
                 self.run_next_check(call, responder, page);
             }
@@ -406,7 +449,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Starts a successful response. A unary gRPC response that fits the client's window, as most do, is sent at once. Any other response moves to `sending`.
+    /// Starts a successful response. A unary gRPC response that fits the client's window, as most
+    /// do, is sent at once. Any other response moves to `sending`.
     fn respond(&mut self, call: OpenCall, mut responder: R, output: CallOutput) {
         let mut has_begun = false;
         if let CallOutput::End(Ok(Some(response))) | CallOutput::Last(response) = &output
@@ -462,10 +506,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         Box::new(SendingCall { call, streaming, waker })
     }
 
-    /// Stores an output of the service in its call, and wakes the call so that [`poll_sending`](ConnectionCalls::poll_sending) sends it.
+    /// Stores an output of the service in its call, and wakes the call so that
+    /// [`poll_sending`](ConnectionCalls::poll_sending) sends it.
     fn queue_output(&mut self, mut sending: Box<SendingCall<R>>, output: CallOutput) {
-        if let CallOutput::More(response) | CallOutput::Last(response) | CallOutput::End(Ok(Some(response))) =
-            &output
+        if let CallOutput::More(response)
+        | CallOutput::Last(response)
+        | CallOutput::End(Ok(Some(response))) = &output
         {
             self.port.observer.stream_responded(sending.call.options.method, response);
         }
@@ -483,7 +529,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             CallOutput::End(Err(error)) => return self.finish(*sending, Err(error.into())),
         };
 
-        // The service budgets only large responses, so small ones are charged to the buffer budget here. If the client leaves too many of them unread, its next calls are rejected.
+        // The service budgets only large responses, so small ones are charged to the buffer budget
+        // here. If the client leaves too many of them unread, its next calls are rejected.
         let bytes = streaming.response.as_ref().map(EncodeResponse::len_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes <= self.port.limits.small_response_bytes) {
             streaming.buffer_permit.charge(bytes);
@@ -493,7 +540,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.sending.insert(sending.call.token, sending);
     }
 
-    /// Sends as much of a call's response as the client's window allows, and passes the resulting inputs to the service.
+    /// Sends as much of a call's response as the client's window allows, and passes the resulting
+    /// inputs to the service.
     fn send(&mut self, mut sending: Box<SendingCall<R>>) {
         let waker = sending.waker.clone();
         let cx = &mut Context::from_waker(&waker);
@@ -525,10 +573,13 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Subtracts `sent_bytes` from the free space in the send buffer. Reports them to the metrics, together with the request bytes received since the last report.
+    /// Subtracts `sent_bytes` from the free space in the send buffer. Reports them to the metrics,
+    /// together with the request bytes received since the last report.
     fn count_transferred(&mut self, sent_bytes: usize) {
         self.writable_bytes = self.writable_bytes.saturating_sub(sent_bytes);
-        self.port.observer.bytes_transferred(std::mem::take(&mut self.budgets.received_bytes), sent_bytes);
+        self.port
+            .observer
+            .bytes_transferred(std::mem::take(&mut self.budgets.received_bytes), sent_bytes);
     }
 
     /// Ends the open call `token` in whichever stage it is, for the reason that `cause` returns.
@@ -538,7 +589,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             self.fail(call, responder, abort);
         } else if let Some(waiting) = self.waiting.remove(&token) {
             match cause(&waiting.call) {
-                AbortReason::Failed(error) => self.handle_first_output(waiting, CallOutput::End(Err(error))),
+                AbortReason::Failed(error) => {
+                    self.handle_first_output(waiting, CallOutput::End(Err(error)))
+                }
                 AbortReason::ClientGone => self.end(&waiting.call, CallEnd::Cancelled),
             }
         } else if let Some(pipelined) = self.pipelined.get(token) {
@@ -563,7 +616,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Failed(status.code)));
     }
 
-    /// Queues a small, complete response without waiting for the client to read. If the send buffer is full, the response is charged to the client's budget.
+    /// Queues a small, complete response without waiting for the client to read. If the send buffer
+    /// is full, the response is charged to the client's budget.
     fn reply(&mut self, responder: R, response: http::Response<Bytes>) -> Result<(), AbortReason> {
         if self.writable_bytes == 0 {
             self.memory.charge_unsent_failure();
@@ -573,7 +627,11 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
     }
 
     /// Ends a call that was removed from `sending`, and sends its final status.
-    fn finish(&mut self, SendingCall { call, streaming, .. }: SendingCall<R>, result: Result<(), AbortReason>) {
+    fn finish(
+        &mut self,
+        SendingCall { call, streaming, .. }: SendingCall<R>,
+        result: Result<(), AbortReason>,
+    ) {
         let writer = streaming.writer;
         let &CallOptions { method, codec, .. } = &call.options;
 
@@ -604,7 +662,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.port.observer.call_ended(call.options.method, end, self.now - call.started_at);
     }
 
-    /// Removes the deadline of a call, and notifies the service unless the service has already ended the call.
+    /// Removes the deadline of a call, and notifies the service unless the service has already
+    /// ended the call.
     fn close(&mut self, call: &OpenCall, is_response_sent: bool) {
         if let Some(deadline) = call.deadline {
             self.deadlines.remove(&(deadline, call.token));

@@ -1,4 +1,5 @@
-//! Serves the health pages, such as `/readyz`, and `/metrics`. A health page is a list of checks, which are passed to the service one after another as ordinary requests.
+//! Serves the health pages, such as `/readyz`, and `/metrics`. A health page is a list of checks,
+//! which are passed to the service one after another as ordinary requests.
 
 use std::time::Duration;
 
@@ -16,8 +17,14 @@ use crate::rpc::client_port::streaming::{NextStep, StreamingResponse};
 use crate::service::{GrpcCode, HealthPage};
 
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
-    /// Submits the next check of a health page to the service, or sends the page if no check is left.
-    pub(super) fn run_next_check(&mut self, mut call: OpenCall, responder: R, page: Box<HealthPage>) {
+    /// Submits the next check of a health page to the service, or sends the page if no check is
+    /// left.
+    pub(super) fn run_next_check(
+        &mut self,
+        mut call: OpenCall,
+        responder: R,
+        page: Box<HealthPage>,
+    ) {
         let Some((request, requires_leader)) = page.next_request() else {
             let (status, end) = match page.is_healthy() {
                 true => (StatusCode::OK, CallEnd::Succeeded),
@@ -52,7 +59,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
 
         let mut sending = self.begin_sending(call, responder, None);
-        let StreamingResponse { writer, next_step: then, buffer_permit: buffer, .. } = &mut sending.streaming;
+        let StreamingResponse { writer, next_step: then, buffer_permit: buffer, .. } =
+            &mut sending.streaming;
         buffer.charge(text.len());
         writer.pending_chunks.extend(Some(text).filter(|text| !text.is_empty()));
         writer.has_sent_head = true;

@@ -1,15 +1,23 @@
-//! Serves `mokv.v1.Pipeline`, a bidirectional stream whose messages each carry many calls. The service handles each of these calls like a unary call.
+//! Serves `mokv.v1.Pipeline`, a bidirectional stream whose messages each carry many calls. The
+//! service handles each of these calls like a unary call.
 //!
 //! ```text
 //!   messages ──> a call ──> admission, if it is large ──> service ──> small results ─┬─> messages
 //!                                                                 └─> large results ─┘   alternating
 //! ```
 //!
-//! The stream itself is a call in `sending`, so the timeouts for stalled clients apply to it as to any stream. A call stays open until its result has fit into the client's flow-control window. At the limit of open calls, the stream gets no more window for requests. So the memory held by a client that does not read is bounded.
+//! The stream itself is a call in `sending`, so the timeouts for stalled clients apply to it as to
+//! any stream. A call stays open until its result has fit into the client's flow-control window. At
+//! the limit of open calls, the stream gets no more window for requests. So the memory held by a
+//! client that does not read is bounded.
 //!
-//! A shutdown, a malformed message and the end of the client's stream all stop a pipeline in the same way: the open calls finish, and a final message informs the client that no other call was started.
+//! A shutdown, a malformed message and the end of the client's stream all stop a pipeline in the
+//! same way: the open calls finish, and a final message informs the client that no other call was
+//! started.
 //!
-//! A pipeline with small messages has a small window, so that its client opens more pipelines instead of waiting. A pipeline with large messages may send up to one connection window ahead. A range read of many megabytes is rejected, because its result would block all other results.
+//! A pipeline with small messages has a small window, so that its client opens more pipelines
+//! instead of waiting. A pipeline with large messages may send up to one connection window ahead. A
+//! range read of many megabytes is rejected, because its result would block all other results.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +27,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use super::{RESPONSE_BUFFER_BYTES, ConnectionCalls};
+use super::{ConnectionCalls, RESPONSE_BUFFER_BYTES};
 use crate::rpc::client_port::backend::ServiceBackend;
 use crate::rpc::client_port::call::{OpenCall, SendingCall};
 use crate::rpc::client_port::exchange::{AbortReason, HttpResponder};
@@ -28,11 +36,14 @@ use crate::rpc::client_port::observe::CallEnd;
 use crate::rpc::client_port::route::CallOptions;
 use crate::rpc::client_port::streaming::NextStep;
 use crate::service::pipeline::{PipelinedCall, last_message, put_result, take_call};
-use crate::service::{EncodeResponse, Error, CallInput, Method, CallOutput, OverloadCause, BudgetPermit, Response};
+use crate::service::{
+    BudgetPermit, CallInput, CallOutput, EncodeResponse, Error, Method, OverloadCause, Response,
+};
 
 /// The size at which a response message is full, and no more small results are added to it.
 const RESULT_BATCH_BYTES: usize = 32 << 10;
-/// The maximum wait for the client to end its stream after the server's final message. Closing a socket while requests still arrive resets it, and the client could lose results.
+/// The maximum wait for the client to end its stream after the server's final message. Closing a
+/// socket while requests still arrive resets it, and the client could lose results.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// The state of one pipeline stream.
@@ -40,19 +51,24 @@ pub(super) struct PipelineState {
     waker: Waker,
     /// The received messages, or their unread remainders, whose calls have not been started yet.
     messages: VecDeque<Bytes>,
-    /// The part of the request budget that `messages` hold. It is released only after all their calls have started, so a call that waited for it could deadlock. Instead, the calls may overdraw the budget by about the same amount.
+    /// The part of the request budget that `messages` hold. It is released only after all their
+    /// calls have started, so a call that waited for it could deadlock. Instead, the calls may
+    /// overdraw the budget by about the same amount.
     admitted_bytes: usize,
     /// The amount by which the calls of the current messages have overdrawn the request budget.
     overdraft_bytes: usize,
     open_call_count: usize,
     /// The tokens of the calls whose large request waits for admission, oldest first.
     admitting: VecDeque<u64>,
-    /// The tokens of the calls whose result is ready to be encoded, in one queue for small results and one for large ones.
+    /// The tokens of the calls whose result is ready to be encoded, in one queue for small results
+    /// and one for large ones.
     small_results: VecDeque<u64>,
     large_results: VecDeque<u64>,
-    /// The total size of the queued small results. The service does not budget them, so they are charged to the stream.
+    /// The total size of the queued small results. The service does not budget them, so they are
+    /// charged to the stream.
     small_result_bytes: usize,
-    /// The tokens of the calls whose results are encoded, and wait for the client's flow-control window.
+    /// The tokens of the calls whose results are encoded, and wait for the client's flow-control
+    /// window.
     encoded: Vec<u64>,
     /// The status with which the stream will end. Once it is set, no new call is started.
     final_status: Option<Result<(), Error>>,
@@ -72,11 +88,13 @@ pub(super) struct OpenPipelinedCall {
 }
 
 enum PipelinedStage {
-    /// The request waits for admission. Holds the encoded request, its queued claim on the request budget, and the buffer permit for its memory while it waits.
+    /// The request waits for admission. Holds the encoded request, its queued claim on the request
+    /// budget, and the buffer permit for its memory while it waits.
     Admitting(Box<(Bytes, BudgetPermit, BudgetPermit)>),
     /// The service is executing the call.
     Waiting,
-    /// The result waits to be encoded. Holds the amount that it adds to [`PipelineState::small_result_bytes`], which is zero for a large result.
+    /// The result waits to be encoded. Holds the amount that it adds to
+    /// [`PipelineState::small_result_bytes`], which is zero for a large result.
     ResultQueued(usize),
     /// The result is part of a response message that waits for the client's window.
     Encoded,
@@ -101,7 +119,9 @@ impl PipelineState {
         })
     }
 
-    /// Acquires the request budget for a large call. Returns false if the call must wait. If the call's own message holds part of the budget, the call overdraws the budget instead of waiting.
+    /// Acquires the request budget for a large call. Returns false if the call must wait. If the
+    /// call's own message holds part of the budget, the call overdraws the budget instead of
+    /// waiting.
     fn try_acquire(&mut self, permit: &mut BudgetPermit, bytes: usize) -> bool {
         let fits = permit.try_acquire(bytes);
         if !fits && self.admitted_bytes > 0 {
@@ -111,7 +131,8 @@ impl PipelineState {
         fits || self.admitted_bytes > 0
     }
 
-    /// Returns true if the remaining calls of an admitted message are delayed by the service, and not by a client that does not read its results.
+    /// Returns true if the remaining calls of an admitted message are delayed by the service, and
+    /// not by a client that does not read its results.
     pub(super) fn awaits_service(&self) -> bool {
         self.admitted_bytes > 0 && self.encoded.is_empty()
     }
@@ -125,14 +146,16 @@ impl PipelineState {
 }
 
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
-    /// Sends the results that are ready, and starts the calls that have arrived. Returns `Ready` when the stream ends.
+    /// Sends the results that are ready, and starts the calls that have arrived. Returns `Ready`
+    /// when the stream ends.
     pub(super) fn poll_pipeline(
         &mut self,
         stream: &mut SendingCall<R>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), AbortReason>> {
         let token = stream.call.token;
-        // The service responds to the pipeline call itself with the pipeline's limits. No call starts before that response.
+        // The service responds to the pipeline call itself with the pipeline's limits. No call
+        // starts before that response.
         if stream.streaming.next_step == NextStep::Finish {
             let is_sent = self.send_results(stream, cx)?.is_ready();
             if self.pipeline(token).has_sent_last {
@@ -156,8 +179,10 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
 
         // Charge the results that wait for the client to its buffer budget.
-        let waiting_bytes: usize = stream.streaming.writer.pending_chunks.iter().map(Bytes::len).sum();
-        let small_result_bytes = self.pipeline(token).small_result_bytes + waiting_bytes.min(RESULT_BATCH_BYTES);
+        let waiting_bytes: usize =
+            stream.streaming.writer.pending_chunks.iter().map(Bytes::len).sum();
+        let small_result_bytes =
+            self.pipeline(token).small_result_bytes + waiting_bytes.min(RESULT_BATCH_BYTES);
         stream.streaming.buffer_permit.charge(small_result_bytes);
         Poll::Pending
     }
@@ -166,14 +191,20 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.pipelines.get_mut(&token).expect("its stream is open")
     }
 
-    /// Starts the calls that have arrived, as far as the limits on open calls and memory allow. It runs again whenever a call ends.
-    fn begin_calls(&mut self, stream: &mut SendingCall<R>, cx: &mut Context<'_>) -> Result<(), AbortReason> {
+    /// Starts the calls that have arrived, as far as the limits on open calls and memory allow. It
+    /// runs again whenever a call ends.
+    fn begin_calls(
+        &mut self,
+        stream: &mut SendingCall<R>,
+        cx: &mut Context<'_>,
+    ) -> Result<(), AbortReason> {
         let token = stream.call.token;
         let max_calls = self.port.limits.max_pipeline_calls();
         loop {
             let has_memory = self.memory.try_reserve_call(self.open_call_count(), false);
             let pipeline = self.pipelines.get_mut(&token).expect("its stream is open");
-            // Without memory, wait for an open call to end. If no call is open, nothing would wake the stream, so one call is started and fails.
+            // Without memory, wait for an open call to end. If no call is open, nothing would wake
+            // the stream, so one call is started and fails.
             let max_calls = if has_memory { max_calls } else { 1 };
             if pipeline.final_status.is_some() || pipeline.open_call_count >= max_calls {
                 return Ok(());
@@ -201,7 +232,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 continue;
             };
 
-            // Once the calls have overdrawn the request budget by more than their messages hold, wait until the open calls have ended.
+            // Once the calls have overdrawn the request budget by more than their messages hold,
+            // wait until the open calls have ended.
             if pipeline.open_call_count == 0 {
                 pipeline.overdraft_bytes = 0;
             } else if pipeline.overdraft_bytes > pipeline.admitted_bytes {
@@ -218,8 +250,14 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Opens one call of a pipeline. The call fails at once if it is malformed or `has_memory` is false.
-    fn begin_pipelined_call(&mut self, stream: &OpenCall, envelope: PipelinedCall, has_memory: bool) {
+    /// Opens one call of a pipeline. The call fails at once if it is malformed or `has_memory` is
+    /// false.
+    fn begin_pipelined_call(
+        &mut self,
+        stream: &OpenCall,
+        envelope: PipelinedCall,
+        has_memory: bool,
+    ) {
         let PipelinedCall { id, timeout_ms, request } = envelope;
         let method = request.as_ref().map_or(Method::Pipeline, |(method, _)| *method);
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
@@ -228,33 +266,48 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.port.observer.call_pipelined();
 
         let stage = match request {
-            Ok((_, message)) if has_memory => self.admit_or_enqueue(&mut call, stream.token, message),
+            Ok((_, message)) if has_memory => {
+                self.admit_or_enqueue(&mut call, stream.token, message)
+            }
             Ok(_) => Err(super::TOO_MANY_CALLS),
             Err(error) => Err(error),
         };
-        let (stage, failure) =
-            stage.map_or_else(|error| (PipelinedStage::Waiting, Some(error)), |stage| (stage, None));
+        let (stage, failure) = stage
+            .map_or_else(|error| (PipelinedStage::Waiting, Some(error)), |stage| (stage, None));
 
         let token = call.token;
         let result = Ok(SmallVec::new());
-        self.pipelined.insert(token, OpenPipelinedCall { call, stream_token: stream.token, id, stage, result });
+        self.pipelined.insert(
+            token,
+            OpenPipelinedCall { call, stream_token: stream.token, id, stage, result },
+        );
         if let Some(error) = failure {
             self.handle_pipelined_output(token, CallOutput::End(Err(error)));
         }
     }
 
-    /// Passes a request to the service, or queues it for admission if it is large and the request budget is exhausted.
-    fn admit_or_enqueue(&mut self, call: &mut OpenCall, stream_token: u64, message: Bytes) -> Result<PipelinedStage, Error> {
+    /// Passes a request to the service, or queues it for admission if it is large and the request
+    /// budget is exhausted.
+    fn admit_or_enqueue(
+        &mut self,
+        call: &mut OpenCall,
+        stream_token: u64,
+        message: Bytes,
+    ) -> Result<PipelinedStage, Error> {
         let method = call.options.method;
         let bytes = method.decoded_bytes(message.len(), Some(&message), self.budgets.txn);
         let is_large = bytes > self.budgets.small_request_bytes;
         let mut permit = is_large.then(|| self.budgets.request_bytes.permit(self.remote.origin));
-        let must_wait = |permit: &mut BudgetPermit| !self.pipeline(stream_token).try_acquire(permit, bytes);
+        let must_wait =
+            |permit: &mut BudgetPermit| !self.pipeline(stream_token).try_acquire(permit, bytes);
         let Some(mut claim) = permit.take_if(must_wait) else {
-            return self.decode_and_submit(call, Ok(message), permit).map(|()| PipelinedStage::Waiting);
+            return self
+                .decode_and_submit(call, Ok(message), permit)
+                .map(|()| PipelinedStage::Waiting);
         };
 
-        // A waiting request is charged to the buffer budget. To limit that, `begin_calls` reads no new message while requests wait and more than an eighth of the budget is used.
+        // A waiting request is charged to the buffer budget. To limit that, `begin_calls` reads no
+        // new message while requests wait and more than an eighth of the budget is used.
         let mut buffer = self.budgets.buffer_bytes.permit(self.remote.origin);
         if !buffer.resize(message.len()) {
             return Err(Error::Overloaded(OverloadCause::WaitingRequests));
@@ -267,26 +320,35 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         Ok(PipelinedStage::Admitting((Bytes::copy_from_slice(&message), claim, buffer).into()))
     }
 
-    /// Passes the waiting requests that have been admitted to the service. The budget grants a connection's claims in order, so this stops at the first request that still waits.
+    /// Passes the waiting requests that have been admitted to the service. The budget grants a
+    /// connection's claims in order, so this stops at the first request that still waits.
     fn submit_admitted(&mut self, stream_token: u64) {
         while let Some(&token) = self.pipeline(stream_token).admitting.front()
-            && let Some(OpenPipelinedCall { stage: PipelinedStage::Admitting(pending), .. }) = self.pipelined.get(token)
+            && let Some(OpenPipelinedCall { stage: PipelinedStage::Admitting(pending), .. }) =
+                self.pipelined.get(token)
             && !pending.1.is_waiting()
         {
             self.pipeline(stream_token).admitting.pop_front();
             let mut pipelined = self.pipelined.remove(token).expect("it was found");
-            let PipelinedStage::Admitting(admitted) = pipelined.stage else { unreachable!("it matched") };
-            let submitted = self.decode_and_submit(&mut pipelined.call, Ok(admitted.0), Some(admitted.1));
-            self.pipelined.insert(token, OpenPipelinedCall { stage: PipelinedStage::Waiting, ..pipelined });
+            let PipelinedStage::Admitting(admitted) = pipelined.stage else {
+                unreachable!("it matched")
+            };
+            let submitted =
+                self.decode_and_submit(&mut pipelined.call, Ok(admitted.0), Some(admitted.1));
+            self.pipelined
+                .insert(token, OpenPipelinedCall { stage: PipelinedStage::Waiting, ..pipelined });
             if let Err(error) = submitted {
                 self.handle_pipelined_output(token, CallOutput::End(Err(error)));
             }
         }
     }
 
-    /// Handles an output of the service, or a local failure, for a pipelined call. Ignores it if `token` is not an open pipelined call.
+    /// Handles an output of the service, or a local failure, for a pipelined call. Ignores it if
+    /// `token` is not an open pipelined call.
     pub(super) fn handle_pipelined_output(&mut self, token: u64, output: CallOutput) {
-        let Some(OpenPipelinedCall { call, stream_token, stage, result, .. }) = self.pipelined.get_mut(token) else {
+        let Some(OpenPipelinedCall { call, stream_token, stage, result, .. }) =
+            self.pipelined.get_mut(token)
+        else {
             return;
         };
         let limits = &self.port.limits;
@@ -294,11 +356,17 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let has_more = matches!(output, CallOutput::More(_));
 
         match (output, &mut *result) {
-            // The service wants the memory of this response back for other calls. An encoded result cannot be removed from its message, so the whole stream must end.
+            // The service wants the memory of this response back for other calls. An encoded result
+            // cannot be removed from its message, so the whole stream must end.
             (_, Ok(_)) if matches!(stage, PipelinedStage::Encoded) => {
                 return self.abort(stream_token, |_| Error::Unsent.into());
             }
-            (CallOutput::More(response) | CallOutput::Last(response) | CallOutput::End(Ok(Some(response))), Ok(chunks)) => {
+            (
+                CallOutput::More(response)
+                | CallOutput::Last(response)
+                | CallOutput::End(Ok(Some(response))),
+                Ok(chunks),
+            ) => {
                 chunks.push(response);
             }
             (CallOutput::End(Err(error)), Ok(_)) => *result = Err(error),
@@ -342,7 +410,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         pipeline.waker.wake_by_ref();
     }
 
-    /// Sends result messages while the client's window and the socket's send buffer have space. Returns `Ready` when nothing is left to send.
+    /// Sends result messages while the client's window and the socket's send buffer have space.
+    /// Returns `Ready` when nothing is left to send.
     fn send_results(
         &mut self,
         SendingCall { call, streaming, .. }: &mut SendingCall<R>,
@@ -355,7 +424,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             // All encoded results have been sent, so their calls end.
             let sent = std::mem::take(&mut self.pipeline(call.token).encoded);
             for &token in &sent {
-                let OpenPipelinedCall { call, result, .. } = self.pipelined.remove(token).expect("it is open");
+                let OpenPipelinedCall { call, result, .. } =
+                    self.pipelined.remove(token).expect("it is open");
                 let failure = result.err().map(|error| CallEnd::Failed(error.code()));
                 self.end(&call, failure.unwrap_or(CallEnd::Succeeded));
             }
@@ -363,7 +433,10 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             let has_space = sent_bytes < self.writable_bytes;
             let pipeline = self.pipeline(call.token);
             pipeline.open_call_count -= sent.len();
-            if pipeline.open_call_count == 0 && pipeline.final_status.is_some() && !pipeline.has_sent_last {
+            if pipeline.open_call_count == 0
+                && pipeline.final_status.is_some()
+                && !pipeline.has_sent_last
+            {
                 streaming.response = Some(last_message());
                 pipeline.has_sent_last = true;
                 self.set_deadline(call, Some(LINGER));
@@ -380,11 +453,14 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Encodes one message of small results, followed by one message with a single large result. Neither kind of result thus waits for more than one message of the other kind.
+    /// Encodes one message of small results, followed by one message with a single large result.
+    /// Neither kind of result thus waits for more than one message of the other kind.
     fn encode_results(&mut self, stream_token: u64) -> Bytes {
         let PipelineState { small_results, large_results, small_result_bytes, encoded, .. } =
             &mut **self.pipelines.get_mut(&stream_token).expect("its stream is open");
-        let mut out = BytesMut::with_capacity(RESULT_BATCH_BYTES.min(*small_result_bytes) + RESPONSE_BUFFER_BYTES);
+        let mut out = BytesMut::with_capacity(
+            RESULT_BATCH_BYTES.min(*small_result_bytes) + RESPONSE_BUFFER_BYTES,
+        );
         encoded.reserve(small_results.len());
 
         for (queue, batch_bytes) in [(small_results, RESULT_BATCH_BYTES), (large_results, 1)] {
@@ -401,10 +477,16 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                         }
                         Err(error) => {
                             self.port.observer.call_failed(method, &call.source, error);
-                            put_result(*id, None, &[grpc::details(&codec.status(method, error))], out);
+                            put_result(
+                                *id,
+                                None,
+                                &[grpc::details(&codec.status(method, error))],
+                                out,
+                            );
                         }
                     }
-                    if let PipelinedStage::ResultQueued(result_bytes) = std::mem::replace(stage, PipelinedStage::Encoded)
+                    if let PipelinedStage::ResultQueued(result_bytes) =
+                        std::mem::replace(stage, PipelinedStage::Encoded)
                     {
                         *small_result_bytes -= result_bytes;
                     }
@@ -416,21 +498,28 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         out.freeze()
     }
 
-    /// Cancels the open calls of a pipeline stream that ends with `result`, and returns the stream's final status. If `token` is not a pipeline, returns `result` unchanged.
+    /// Cancels the open calls of a pipeline stream that ends with `result`, and returns the
+    /// stream's final status. If `token` is not a pipeline, returns `result` unchanged.
     pub(super) fn end_pipeline(
         &mut self,
         token: u64,
         result: Result<(), AbortReason>,
     ) -> Result<(), AbortReason> {
         let Some(pipeline) = self.pipelines.remove(&token) else { return result };
-        let open = self.pipelined.values().filter(|pipelined| pipelined.stream_token == token).take(pipeline.open_call_count);
+        let open = self
+            .pipelined
+            .values()
+            .filter(|pipelined| pipelined.stream_token == token)
+            .take(pipeline.open_call_count);
         for token in Vec::from_iter(open.map(|pipelined| pipelined.call.token)) {
             let pipelined = self.pipelined.remove(token).expect("it was found");
             self.end(&pipelined.call, CallEnd::Cancelled);
         }
 
         match pipeline.final_status {
-            Some(status) if pipeline.has_sent_last && !matches!(result, Err(AbortReason::ClientGone)) => {
+            Some(status)
+                if pipeline.has_sent_last && !matches!(result, Err(AbortReason::ClientGone)) =>
+            {
                 Ok(status?)
             }
             _ => result,

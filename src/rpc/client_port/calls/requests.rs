@@ -8,10 +8,11 @@ use super::ConnectionCalls;
 use crate::rpc::client_port::backend::ServiceBackend;
 use crate::rpc::client_port::call::OpenCall;
 use crate::rpc::client_port::exchange::HttpResponder;
-use crate::service::{CallEnvelope, Error, CallInput, BudgetPermit, Request};
+use crate::service::{BudgetPermit, CallEnvelope, CallInput, Error, Request};
 
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
-    /// Decodes a request and passes it to the service. If reading or decoding it failed, reports the rejection to the service and returns the error.
+    /// Decodes a request and passes it to the service. If reading or decoding it failed, reports
+    /// the rejection to the service and returns the error.
     pub(super) fn decode_and_submit(
         &self,
         call: &mut OpenCall,
@@ -20,12 +21,14 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
     ) -> Result<(), Error> {
         let bytes = message.as_ref().map_or(0, Bytes::len);
         let request = message.and_then(|message| self.decode(call, message));
-        let request = request.inspect_err(|error| self.report_rejection(call, bytes, error.clone()))?;
+        let request =
+            request.inspect_err(|error| self.report_rejection(call, bytes, error.clone()))?;
         self.submit(call, request, bytes, permit);
         Ok(())
     }
 
-    /// Reports a rejected request to the service, which only records it. The report counts as an open call until the service has processed it.
+    /// Reports a rejected request to the service, which only records it. The report counts as an
+    /// open call until the service has processed it.
     fn report_rejection(&self, call: &OpenCall, bytes: usize, error: Error) {
         let backend = &self.port.backend;
         let head = call.head(&self.remote, bytes, self.now);

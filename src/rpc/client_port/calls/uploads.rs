@@ -1,4 +1,5 @@
-//! Reports the incomplete requests of a connection to HTTP/2 flow control, and admits or rejects the waiting ones at once if they stall the connection.
+//! Reports the incomplete requests of a connection to HTTP/2 flow control, and admits or rejects
+//! the waiting ones at once if they stall the connection.
 
 use std::sync::atomic::Ordering;
 
@@ -7,12 +8,13 @@ use crate::rpc::client_port::backend::ServiceBackend;
 use crate::rpc::client_port::body::UploadStats;
 use crate::rpc::client_port::exchange::HttpResponder;
 use crate::rpc::client_port::port::PortState;
-use crate::service::{Error, OverloadCause, BudgetPermit, CallShape};
+use crate::service::{BudgetPermit, CallShape, Error, OverloadCause};
 
 const TOO_MANY_WAITING_REQUESTS: Error = Error::Overloaded(OverloadCause::WaitingRequests);
 
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
-    /// Returns statistics about the incomplete requests, and updates this connection's share of the executor's count.
+    /// Returns statistics about the incomplete requests, and updates this connection's share of the
+    /// executor's count.
     pub(in crate::rpc::client_port) fn upload_stats(&mut self) -> UploadStats {
         self.report_incomplete_requests(self.receiving.len());
         let mut uploads = UploadStats {
@@ -21,9 +23,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             ..UploadStats::default()
         };
 
-        // Among the bidirectional streams, visit only pipelines. The others have small messages, and a connection may have thousands of them.
+        // Among the bidirectional streams, visit only pipelines. The others have small messages,
+        // and a connection may have thousands of them.
         let pipelines = self.pipelines.keys().map(|token| &self.sending[token].streaming.requests);
-        for body in self.receiving.values().map(|receiving| &receiving.body).chain(pipelines.flatten()) {
+        for body in
+            self.receiving.values().map(|receiving| &receiving.body).chain(pipelines.flatten())
+        {
             body.add_to(&mut uploads);
         }
         uploads
@@ -35,17 +40,23 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.port.incomplete_requests.update(|all| all - old_requests + requests);
     }
 
-    /// Returns true if requests wait for admission on this executor, and more than an eighth of the buffer budget is used, so that new requests would soon be rejected.
+    /// Returns true if requests wait for admission on this executor, and more than an eighth of the
+    /// buffer budget is used, so that new requests would soon be rejected.
     pub(in crate::rpc::client_port) fn is_executor_overloaded(&self) -> bool {
         let PortState { request_bytes, buffer_bytes, .. } = &*self.port;
         request_bytes.is_contended() && buffer_bytes.used() > buffer_bytes.capacity() / 8
     }
 
-    /// Returns true if the connection should stop reading its socket, so that new requests stay in the client.
+    /// Returns true if the connection should stop reading its socket, so that new requests stay in
+    /// the client.
     ///
-    /// That is the case if the executor is overloaded, the large requests of this connection all wait for admission, and no open call needs frames from the client in order to finish and release its budget.
+    /// That is the case if the executor is overloaded, the large requests of this connection all
+    /// wait for admission, and no open call needs frames from the client in order to finish and
+    /// release its budget.
     pub(in crate::rpc::client_port) fn should_pause_reads(&self) -> bool {
-        let admissions = || self.receiving.values().filter_map(|receiving| receiving.body.admission_permit.as_ref());
+        let admissions = || {
+            self.receiving.values().filter_map(|receiving| receiving.body.admission_permit.as_ref())
+        };
         admissions().next().is_some()
             && self.is_executor_overloaded()
             && admissions().all(BudgetPermit::is_waiting)
@@ -55,9 +66,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 .all(|sending| sending.call.options.method.row().shape == CallShape::Watch)
     }
 
-    /// Resolves a stall: admits the waiting requests whose remaining bytes are still in the client, oldest first, with up to half of the server's free memory. Rejects those that do not fit. A proxy can then forward or discard what it has buffered.
+    /// Resolves a stall: admits the waiting requests whose remaining bytes are still in the client,
+    /// oldest first, with up to half of the server's free memory. Rejects those that do not fit. A
+    /// proxy can then forward or discard what it has buffered.
     pub(in crate::rpc::client_port) fn admit_or_reject_waiting(&mut self) {
-        // Borrowed memory shows up as resident only once its bytes have arrived, so subtract it explicitly.
+        // Borrowed memory shows up as resident only once its bytes have arrived, so subtract it
+        // explicitly.
         let borrowed_bytes = self.port.config.totals.borrowed_bytes.load(Ordering::Relaxed);
         let free_bytes = self.port.limits.memory_bytes.saturating_sub(resident_bytes());
         let mut borrowable_bytes = (free_bytes / 2).saturating_sub(borrowed_bytes);
@@ -82,7 +96,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
     }
 }
 
-/// Returns the resident memory of the process, or `usize::MAX` if it is unknown, so that no memory counts as free.
+/// Returns the resident memory of the process, or `usize::MAX` if it is unknown, so that no memory
+/// counts as free.
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok());

@@ -5,15 +5,17 @@ use std::io::Read;
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 
-use super::framing::{MessagePrefix, MessageAssembler, FramingError, PREFIX_BYTES};
-use crate::service::{Error, Method, MethodMode, CallShape, TxnLimits};
+use super::framing::{FramingError, MessageAssembler, MessagePrefix, PREFIX_BYTES};
+use crate::service::{CallShape, Error, Method, MethodMode, TxnLimits};
 
 /// The maximum factor by which gzip data can expand when it is decompressed.
 const MAX_GZIP_RATIO: usize = 1032;
-/// The minimum work charged for a compressed message. Setting up the decompressor takes about as long as decompressing this many bytes.
+/// The minimum work charged for a compressed message. Setting up the decompressor takes about as
+/// long as decompressing this many bytes.
 const GZIP_SETUP_COST_BYTES: usize = 16 << 10;
 
-/// The request decoder for gRPC. [`RequestDecoder`](crate::rpc::client::codec::RequestDecoder) documents the methods.
+/// The request decoder for gRPC. [`RequestDecoder`](crate::rpc::client::codec::RequestDecoder)
+/// documents the methods.
 pub(in crate::rpc::client_port) struct GrpcDecoder {
     method: Method,
     limits: TxnLimits,
@@ -29,10 +31,19 @@ impl GrpcDecoder {
         limits: TxnLimits,
         is_gzip: bool,
     ) -> GrpcDecoder {
-        GrpcDecoder { method, limits, is_gzip, assembler: MessageAssembler::default(), next_prefix: None }
+        GrpcDecoder {
+            method,
+            limits,
+            is_gzip,
+            assembler: MessageAssembler::default(),
+            next_prefix: None,
+        }
     }
 
-    pub(in crate::rpc::client_port) fn is_complete(&mut self, has_ended: bool) -> Result<bool, Error> {
+    pub(in crate::rpc::client_port) fn is_complete(
+        &mut self,
+        has_ended: bool,
+    ) -> Result<bool, Error> {
         self.next_prefix = self.assembler.peek_prefix()?;
         let buffered = self.assembler.buffered_bytes();
         let needed = self.framed_bytes();
@@ -74,7 +85,8 @@ impl GrpcDecoder {
     }
 
     pub(in crate::rpc::client_port) fn missing_bytes(&self) -> usize {
-        self.next_prefix.map_or(0, |_| self.framed_bytes().saturating_sub(self.assembler.buffered_bytes()))
+        self.next_prefix
+            .map_or(0, |_| self.framed_bytes().saturating_sub(self.assembler.buffered_bytes()))
     }
 
     pub(in crate::rpc::client_port) fn trailing_bytes(&self) -> usize {
@@ -87,8 +99,9 @@ impl GrpcDecoder {
         work_bytes: &mut usize,
     ) -> Result<Option<Bytes>, Error> {
         let message = self.assembler.next_message()?;
-        let Some(compressed) =
-            message.as_ref().filter(|_| self.next_prefix.is_some_and(|prefix| prefix.is_compressed))
+        let Some(compressed) = message
+            .as_ref()
+            .filter(|_| self.next_prefix.is_some_and(|prefix| prefix.is_compressed))
         else {
             return Ok(message);
         };
@@ -105,12 +118,14 @@ impl GrpcDecoder {
         Ok(Some(message.into_boxed_slice().into()))
     }
 
-    /// Returns the size of the next message including its prefix, or `usize::MAX` if the prefix has not arrived yet.
+    /// Returns the size of the next message including its prefix, or `usize::MAX` if the prefix has
+    /// not arrived yet.
     fn framed_bytes(&self) -> usize {
         self.next_prefix.map_or(usize::MAX, |next| PREFIX_BYTES + next.bytes)
     }
 
-    /// Returns true if the call renews leases. Renewals are small and must not wait behind large requests, so a compressed one is not assumed to expand to the maximum size.
+    /// Returns true if the call renews leases. Renewals are small and must not wait behind large
+    /// requests, so a compressed one is not assumed to expand to the maximum size.
     fn is_renewal(&self) -> bool {
         self.method.row().mode == MethodMode::Renew
     }

@@ -1,6 +1,8 @@
 //! Decides how closely the frames and trailers of a response follow etcd's.
 //!
-//! gRPC allows any framing and additional trailers. But clients that implement gRPC themselves, such as Erlang's `eetcd`, rely on exactly what etcd sends. The user agent distinguishes them from the standard gRPC libraries:
+//! gRPC allows any framing and additional trailers. But clients that implement gRPC themselves,
+//! such as Erlang's `eetcd`, rely on exactly what etcd sends. The user agent distinguishes them
+//! from the standard gRPC libraries:
 //!
 //! ```text
 //!             grpc-message on success     one frame per message   error details after headers
@@ -10,18 +12,20 @@
 //!  Strict               yes                         yes                        -
 //! ```
 
-use crate::service::{ApiFamily, ClientQuirk, ClientIdentity};
+use crate::service::{ApiFamily, ClientIdentity, ClientQuirk};
 
 /// The style of frames and trailers that a client gets, chosen by its API and its user agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::rpc::client_port) enum GrpcDialect {
     /// mökv's own API.
     Native,
-    /// etcd's API, called with tonic. Messages may share frames, because its `h2` closes the connection if many small frames are unread.
+    /// etcd's API, called with tonic. Messages may share frames, because its `h2` closes the
+    /// connection if many small frames are unread.
     Tonic,
     /// etcd's API, called with another standard gRPC library.
     Library,
-    /// etcd's API, called by any other client. It gets exactly the frames and trailers that etcd sends.
+    /// etcd's API, called by any other client. It gets exactly the frames and trailers that etcd
+    /// sends.
     Strict,
 }
 

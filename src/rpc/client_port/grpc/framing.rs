@@ -53,7 +53,8 @@ impl From<FramingError> for service::Error {
 /// Collects the bytes of a body and splits them into messages.
 #[derive(Debug, Default)]
 pub(in crate::rpc::client_port) struct MessageAssembler {
-    /// The unread part of the latest DATA frame, kept without a copy. Always empty if `partial` has bytes.
+    /// The unread part of the latest DATA frame, kept without a copy. Always empty if `partial` has
+    /// bytes.
     frame: Bytes,
     /// The start of a message that spans several DATA frames.
     partial: BytesMut,
@@ -70,13 +71,16 @@ impl MessageAssembler {
         self.partial.extend_from_slice(&data);
     }
 
-    /// Copies the buffered bytes into the assembler's own buffer, and returns their number. A DATA frame may share a much larger buffer, which would otherwise stay allocated until the rest of the message arrives.
+    /// Copies the buffered bytes into the assembler's own buffer, and returns their number. A DATA
+    /// frame may share a much larger buffer, which would otherwise stay allocated until the rest of
+    /// the message arrives.
     pub(in crate::rpc::client_port) fn retain_buffered(&mut self) -> usize {
         self.partial.extend_from_slice(&std::mem::take(&mut self.frame));
         self.partial.len()
     }
 
-    /// Allocates the buffer for the whole of an incomplete message at once, so that it does not grow in steps.
+    /// Allocates the buffer for the whole of an incomplete message at once, so that it does not
+    /// grow in steps.
     pub(in crate::rpc::client_port) fn reserve(&mut self, message_bytes: usize) {
         let framed_bytes = PREFIX_BYTES + message_bytes;
         if self.buffered_bytes() < framed_bytes {
@@ -88,8 +92,12 @@ impl MessageAssembler {
     ///
     /// # Errors
     /// When the prefix is invalid. The rest of the body cannot be read then.
-    pub(in crate::rpc::client_port) fn next_message(&mut self) -> Result<Option<Bytes>, FramingError> {
-        let Some(MessagePrefix { bytes: length, .. }) = self.peek_prefix()? else { return Ok(None) };
+    pub(in crate::rpc::client_port) fn next_message(
+        &mut self,
+    ) -> Result<Option<Bytes>, FramingError> {
+        let Some(MessagePrefix { bytes: length, .. }) = self.peek_prefix()? else {
+            return Ok(None);
+        };
         if self.buffered_bytes() < PREFIX_BYTES + length {
             return Ok(None);
         }
@@ -105,7 +113,8 @@ impl MessageAssembler {
         Ok(Some(message))
     }
 
-    /// Returns the next message without removing it, or `None` if it is incomplete. `message_bytes` is the length from its prefix.
+    /// Returns the next message without removing it, or `None` if it is incomplete. `message_bytes`
+    /// is the length from its prefix.
     pub(in crate::rpc::client_port) fn peek(&self, message_bytes: usize) -> Option<&[u8]> {
         self.buffered().get(PREFIX_BYTES..PREFIX_BYTES + message_bytes)
     }
@@ -120,8 +129,11 @@ impl MessageAssembler {
         self.frame.len() + self.partial.len()
     }
 
-    /// Parses the prefix of the next message without removing it. Returns `None` if the prefix is incomplete.
-    pub(in crate::rpc::client_port) fn peek_prefix(&self) -> Result<Option<MessagePrefix>, FramingError> {
+    /// Parses the prefix of the next message without removing it. Returns `None` if the prefix is
+    /// incomplete.
+    pub(in crate::rpc::client_port) fn peek_prefix(
+        &self,
+    ) -> Result<Option<MessagePrefix>, FramingError> {
         let mut bytes = self.buffered();
         if bytes.len() < PREFIX_BYTES {
             return Ok(None);
@@ -151,7 +163,8 @@ pub(in crate::rpc::client_port) fn framed_bytes(bytes: &[u8]) -> usize {
     PREFIX_BYTES + (&bytes[1..PREFIX_BYTES]).get_u32() as usize
 }
 
-/// Appends the bytes that `put` writes as one gRPC message, with its prefix. Appends nothing if `put` writes nothing.
+/// Appends the bytes that `put` writes as one gRPC message, with its prefix. Appends nothing if
+/// `put` writes nothing.
 pub(in crate::rpc::client_port) fn put_unless_empty(
     out: &mut BytesMut,
     put: impl FnOnce(&mut BytesMut),

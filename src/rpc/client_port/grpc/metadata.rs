@@ -8,7 +8,8 @@ pub(in crate::rpc::client_port) struct GrpcMetadata<'a> {
     pub(in crate::rpc::client_port) content_type: Option<&'a HeaderValue>,
     pub(in crate::rpc::client_port) encoding: Option<&'a HeaderValue>,
     pub(in crate::rpc::client_port) timeout: Option<&'a HeaderValue>,
-    /// The `hasleader` header, with which an etcd client asks that the call fail instead of waiting if there is no leader.
+    /// The `hasleader` header, with which an etcd client asks that the call fail instead of waiting
+    /// if there is no leader.
     pub(in crate::rpc::client_port) require_leader: Option<&'a HeaderValue>,
     pub(in crate::rpc::client_port) token: Option<&'a HeaderValue>,
     pub(in crate::rpc::client_port) authorization: Option<&'a HeaderValue>,
@@ -17,7 +18,8 @@ pub(in crate::rpc::client_port) struct GrpcMetadata<'a> {
 }
 
 impl GrpcMetadata<'_> {
-    /// Extracts the headers in one pass. A call has few headers, so that is faster than one hash lookup per name.
+    /// Extracts the headers in one pass. A call has few headers, so that is faster than one hash
+    /// lookup per name.
     pub(in crate::rpc::client_port) fn of(headers: &HeaderMap) -> GrpcMetadata<'_> {
         let mut metadata = GrpcMetadata::default();
         for (name, value) in headers {

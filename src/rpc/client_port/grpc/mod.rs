@@ -1,6 +1,7 @@
 //! The codec of [gRPC over HTTP/2](https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md).
 //!
-//! A call is one HTTP/2 stream. Its request consists of HEADERS and DATA frames. Its response consists of HEADERS, DATA, and trailing HEADERS with the status.
+//! A call is one HTTP/2 stream. Its request consists of HEADERS and DATA frames. Its response
+//! consists of HEADERS, DATA, and trailing HEADERS with the status.
 
 mod decoder;
 mod dialect;

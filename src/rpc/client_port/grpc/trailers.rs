@@ -21,7 +21,7 @@ use prost_types::{Any, Duration};
 
 use super::dialect::GrpcDialect;
 use crate::proto::google::rpc;
-use crate::service::{ApiFamily, GrpcCode, ErrorStatus};
+use crate::service::{ApiFamily, ErrorStatus, GrpcCode};
 
 /// The domain of every `ErrorInfo` of this server.
 const ERROR_DOMAIN: &str = "mokv";
@@ -38,7 +38,8 @@ const NO_MESSAGE: HeaderValue = HeaderValue::from_static("");
 
 static BASE64: LazyLock<Simd> = LazyLock::new(|| Simd::standard(NO_PAD));
 
-/// The maximum length of a status message, in bytes before percent-encoding. A message may quote client input, and the trailers must fit the client's header list limit (8 KiB is common).
+/// The maximum length of a status message, in bytes before percent-encoding. A message may quote
+/// client input, and the trailers must fit the client's header list limit (8 KiB is common).
 const MAX_STATUS_MESSAGE_BYTES: usize = 1 << 10;
 
 /// Returns the initial headers of a gRPC response.
@@ -49,7 +50,8 @@ pub(in crate::rpc::client_port) fn head() -> Response<()> {
     head
 }
 
-/// Returns the trailers of a successful call. In etcd's API they include an empty `grpc-message`, because etcd sends one and Erlang's `eetcd` expects it.
+/// Returns the trailers of a successful call. In etcd's API they include an empty `grpc-message`,
+/// because etcd sends one and Erlang's `eetcd` expects it.
 pub(in crate::rpc::client_port) fn success(api: ApiFamily) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     trailers.insert(GRPC_STATUS, STATUS_OK);
@@ -59,10 +61,18 @@ pub(in crate::rpc::client_port) fn success(api: ApiFamily) -> HeaderMap {
     trailers
 }
 
-/// Returns the trailers of a response whose headers were already sent. They report `failure`, or success if that is `None`.
-pub(in crate::rpc::client_port) fn trailers(failure: Option<&ErrorStatus>, dialect: GrpcDialect) -> HeaderMap {
+/// Returns the trailers of a response whose headers were already sent. They report `failure`, or
+/// success if that is `None`.
+pub(in crate::rpc::client_port) fn trailers(
+    failure: Option<&ErrorStatus>,
+    dialect: GrpcDialect,
+) -> HeaderMap {
     let Some(status) = failure else {
-        return success(if dialect == GrpcDialect::Native { ApiFamily::Native } else { ApiFamily::Etcd });
+        return success(if dialect == GrpcDialect::Native {
+            ApiFamily::Native
+        } else {
+            ApiFamily::Etcd
+        });
     };
 
     let mut trailers = HeaderMap::with_capacity(3);
@@ -98,7 +108,8 @@ fn header_value(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("percent-encoding and base64 give printable ASCII only")
 }
 
-/// Converts an error status to a `google.rpc.Status`, with an `ErrorInfo` and, if it has a retry delay, a `RetryInfo`.
+/// Converts an error status to a `google.rpc.Status`, with an `ErrorInfo` and, if it has a retry
+/// delay, a `RetryInfo`.
 pub(in crate::rpc::client_port) fn details(status: &ErrorStatus) -> rpc::Status {
     let mut metadata: BTreeMap<String, String> =
         status.metadata.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
@@ -174,7 +185,10 @@ mod tests {
     #[test]
     fn a_message_that_quotes_a_huge_input_is_cut_at_a_character() {
         let mut trailers = HeaderMap::new();
-        put_status(&Error::UnknownMethod("ö".repeat(5_000)).status(ApiFamily::Native), &mut trailers);
+        put_status(
+            &Error::UnknownMethod("ö".repeat(5_000)).status(ApiFamily::Native),
+            &mut trailers,
+        );
         let message = percent_decoded(trailers[GRPC_MESSAGE].to_str().unwrap());
         assert!(message.len() <= MAX_STATUS_MESSAGE_BYTES);
         assert!(String::from_utf8(message).unwrap().ends_with('ö'));

@@ -1,6 +1,7 @@
 //! The HTTP/1 transport of a client connection, built on hyper.
 //!
-//! HTTP/1 has no flow control of its own, so this module emulates one window in each direction. A client cancels a call by closing its connection.
+//! HTTP/1 has no flow control of its own, so this module emulates one window in each direction. A
+//! client cancels a call by closing its connection.
 
 mod targets;
 
@@ -23,13 +24,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::backend::ServiceBackend;
 use super::calls::ConnectionCalls;
 use super::connection::{ConnectionEnd, HttpTransport};
-use super::exchange::{AbortReason, RequestBody, HttpResponder};
+use super::exchange::{AbortReason, HttpResponder, RequestBody};
 use super::slots::ConnectionUsage;
 use crate::rpc::stream::MaybeTlsStream;
-use crate::service::{Error, ClientLimits};
+use crate::service::{ClientLimits, Error};
 use targets::TargetFilter;
 
-/// The emulated flow-control window. It limits the request bytes that are read but not released, and the response bytes that are queued but not written.
+/// The emulated flow-control window. It limits the request bytes that are read but not released,
+/// and the response bytes that are queued but not written.
 const WINDOW_BYTES: usize = 16 << 10;
 /// The maximum size of one vectored write to the socket.
 const WRITE_BYTES: usize = 64 << 10;
@@ -44,12 +46,14 @@ pub(super) struct Http1Transport {
 /// A request that hyper has parsed, and the queue from which hyper will read its response.
 type ArrivedRequest = (Request<Incoming>, Rc<ResponseQueue>);
 
-/// The state that the transport shares with its adapters for hyper: the new request, and the results of hyper's I/O.
+/// The state that the transport shares with its adapters for hyper: the new request, and the
+/// results of hyper's I/O.
 #[derive(Default)]
 struct SocketState {
     /// The request that hyper has just parsed, until the transport opens a call for it.
     request: Cell<Option<Box<ArrivedRequest>>>,
-    /// True if hyper's last read returned `Pending`. hyper is then woken if the client closes the connection.
+    /// True if hyper's last read returned `Pending`. hyper is then woken if the client closes the
+    /// connection.
     is_read_pending: Cell<bool>,
     /// True if hyper's last write returned `Pending`, because the client is not reading.
     is_write_blocked: Cell<bool>,
@@ -72,7 +76,8 @@ impl Http1Transport {
         };
         let hyper = http1::Builder::new()
             .max_buf_size(ClientLimits::MAX_HEAD_BYTES)
-            // Without vectored writes, hyper would copy the chunks into its own buffer, and they would count as written before they reach the socket.
+            // Without vectored writes, hyper would copy the chunks into its own buffer, and they
+            // would count as written before they reach the socket.
             .writev(true)
             .title_case_headers(true)
             .serve_connection(TokioIo::new(io), RequestReceiver(Rc::clone(&state)));
@@ -85,7 +90,8 @@ impl HttpTransport for Http1Transport {
 
     fn begin_time_slice(&mut self) {}
 
-    /// Returns no limit: HTTP/1 has one response at a time, and the emulated window already limits that response.
+    /// Returns no limit: HTTP/1 has one response at a time, and the emulated window already limits
+    /// that response.
     fn writable_bytes(&self) -> usize {
         usize::MAX
     }
@@ -101,7 +107,8 @@ impl HttpTransport for Http1Transport {
 
         let polled = Pin::new(&mut self.hyper).poll(cx);
         if polled.is_ready() {
-            // The connection is closing, but hyper may have just written the last response. Let its call end as a success.
+            // The connection is closing, but hyper may have just written the last response. Let its
+            // call end as a success.
             calls.poll_sending();
         } else if let Some((request, queue)) = self.state.request.take().map(|boxed| *boxed) {
             self.is_established = true;
@@ -139,13 +146,15 @@ impl HttpTransport for Http1Transport {
         limits: &ClientLimits,
         _: &mut Context<'_>,
     ) -> Result<bool, ConnectionEnd> {
-        let first_request_ms = if self.is_established { u64::MAX } else { ClientLimits::HANDSHAKE_MS };
+        let first_request_ms =
+            if self.is_established { u64::MAX } else { ClientLimits::HANDSHAKE_MS };
         let max_idle = Duration::from_millis(limits.max_receiving_ms.min(first_request_ms));
         if !usage.is_busy && usage.last_used.elapsed() >= max_idle {
             return Err(ConnectionEnd::Idle);
         }
 
-        // hyper does not read while it holds bytes that it cannot use yet, so it would miss that the client has closed the connection.
+        // hyper does not read while it holds bytes that it cannot use yet, so it would miss that
+        // the client has closed the connection.
         if !self.state.is_read_pending.get() && self.stream.borrow().socket().is_closed_by_peer() {
             return Err(ConnectionEnd::Socket(io::ErrorKind::UnexpectedEof.into()));
         }
@@ -213,7 +222,8 @@ pub(super) struct QueueResponder {
     queue: Rc<ResponseQueue>,
     state: Rc<SocketState>,
     connection_waker: Waker,
-    /// True if the last `poll_send` queued its whole chunk, but reported only a part as sent. The caller will pass the remainder again, and it must not be queued twice.
+    /// True if the last `poll_send` queued its whole chunk, but reported only a part as sent. The
+    /// caller will pass the remainder again, and it must not be queued twice.
     is_chunk_queued: bool,
 }
 
@@ -239,8 +249,13 @@ impl HttpResponder for QueueResponder {
         self.queue.unwritten_bytes.get() + bytes <= WINDOW_BYTES
     }
 
-    fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), AbortReason>> {
-        // Queue the whole chunk at once, so that it becomes one HTTP chunk. Report as sent only the part that is within the window.
+    fn poll_send(
+        &mut self,
+        chunk: &mut Bytes,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), AbortReason>> {
+        // Queue the whole chunk at once, so that it becomes one HTTP chunk. Report as sent only the
+        // part that is within the window.
         if !self.is_chunk_queued {
             self.push(chunk.clone());
         }
@@ -273,7 +288,9 @@ impl HttpResponder for QueueResponder {
 /// The hyper service that receives each request, and stores it for the transport to open a call.
 struct RequestReceiver(Rc<SocketState>);
 
-/// Adapts a [`ResponseQueue`] to hyper, first as the future of the response headers and then as the body. It stores no waker, because the responder wakes the connection whenever it queues something.
+/// Adapts a [`ResponseQueue`] to hyper, first as the future of the response headers and then as the
+/// body. It stores no waker, because the responder wakes the connection whenever it queues
+/// something.
 struct QueuedResponse(Rc<ResponseQueue>);
 
 /// A chunk of a response body that updates its queue's count of unwritten bytes as hyper writes it.
@@ -310,9 +327,9 @@ impl Body for QueuedResponse {
     ) -> Poll<Option<Result<Frame<QueuedChunk>, !>>> {
         match self.0.chunks.borrow_mut().pop_front() {
             None if !self.0.is_complete.get() => Poll::Pending,
-            chunk => {
-                Poll::Ready(chunk.map(|bytes| Ok(Frame::data(QueuedChunk(bytes, Rc::clone(&self.0))))))
-            }
+            chunk => Poll::Ready(
+                chunk.map(|bytes| Ok(Frame::data(QueuedChunk(bytes, Rc::clone(&self.0))))),
+            ),
         }
     }
 }
@@ -335,7 +352,8 @@ impl Buf for QueuedChunk {
     }
 }
 
-/// Adapts the socket to the I/O traits that hyper needs, and rewrites request targets as they are read.
+/// Adapts the socket to the I/O traits that hyper needs, and rewrites request targets as they are
+/// read.
 struct HyperIo {
     stream: Rc<RefCell<MaybeTlsStream>>,
     state: Rc<SocketState>,
@@ -378,7 +396,8 @@ impl AsyncWrite for HyperIo {
         written
     }
 
-    /// Copies the slices into one buffer, so that the headers and small chunks are sent in one packet.
+    /// Copies the slices into one buffer, so that the headers and small chunks are sent in one
+    /// packet.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -1,12 +1,19 @@
 //! Replaces each `#` in the target of an HTTP/1 request by `?`, before hyper parses it.
 //!
-//! A request target must not have a fragment (RFC 9112, section 3.2), but hyper silently drops one, so `/kv/c#` would write the key `c`. After the replacement, the query is empty or contains a `?`, which `/kv/` rejects and which is harmless on the other routes. Below `/kv/`, the character after the `#` is replaced too, because `/kv/c#prefix` would otherwise become the valid list request `/kv/c?prefix`.
+//! A request target must not have a fragment (RFC 9112, section 3.2), but hyper silently drops one,
+//! so `/kv/c#` would write the key `c`. After the replacement, the query is empty or contains a
+//! `?`, which `/kv/` rejects and which is harmless on the other routes. Below `/kv/`, the character
+//! after the `#` is replaced too, because `/kv/c#prefix` would otherwise become the valid list
+//! request `/kv/c?prefix`.
 //!
-//! To find the request lines, the filter tracks the length of each body (sections 6 and 7.1). It validates nothing, because hyper closes the connection after any invalid framing. hyper also bounds the length of a line.
+//! To find the request lines, the filter tracks the length of each body (sections 6 and 7.1). It
+//! validates nothing, because hyper closes the connection after any invalid framing. hyper also
+//! bounds the length of a line.
 
 use crate::rpc::client_port::raw;
 
-/// A minimal HTTP/1 parser that finds the request lines in the bytes of one connection, and rewrites their targets.
+/// A minimal HTTP/1 parser that finds the request lines in the bytes of one connection, and
+/// rewrites their targets.
 #[derive(Debug, Default)]
 pub(super) struct TargetFilter {
     /// The number of body bytes to skip before the next line.
@@ -25,7 +32,8 @@ pub(super) struct TargetFilter {
 enum LineKind {
     #[default]
     Request,
-    /// A header line, or the empty line after the headers, in a request without `Transfer-Encoding` so far.
+    /// A header line, or the empty line after the headers, in a request without `Transfer-Encoding`
+    /// so far.
     Header {
         content_bytes: u64,
     },
@@ -69,7 +77,8 @@ impl TargetFilter {
         self.is_key_request |= self.line.ends_with(raw::PREFIX.as_bytes());
     }
 
-    /// Determines the kind of the next line, and the body bytes before it, from the line that has just ended.
+    /// Determines the kind of the next line, and the body bytes before it, from the line that has
+    /// just ended.
     fn end_line(&mut self) {
         let line = self.line.trim_ascii();
         self.expected = match self.expected {
@@ -83,7 +92,9 @@ impl TargetFilter {
                 LineKind::ChunkedHeader
             }
             LineKind::Header { .. } => header_value(b"content-length:", line)
-                .map_or(self.expected, |value| LineKind::Header { content_bytes: parse_leading_number(value, 10) }),
+                .map_or(self.expected, |value| LineKind::Header {
+                    content_bytes: parse_leading_number(value, 10),
+                }),
             LineKind::ChunkedHeader if line.is_empty() => LineKind::ChunkSize,
             LineKind::ChunkSize => match parse_leading_number(line, 16) {
                 0 => LineKind::Trailer,

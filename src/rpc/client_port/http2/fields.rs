@@ -1,20 +1,24 @@
-//! Rewrites two header fields of HTTP/2 requests before `h2` parses them, directly in their HPACK encoding (RFC 7541, section 6).
+//! Rewrites two header fields of HTTP/2 requests before `h2` parses them, directly in their HPACK
+//! encoding (RFC 7541, section 6).
 //!
-//! **`:authority` is removed.** `h2` resets each stream whose authority is not a single host, and has
-//! no setting for it. gRPC's C core sends a list such as `10.0.0.1:8400,10.0.0.2:8400`, etcd's Go
-//! client 3.5.0 sends `#initially=[http://10.0.0.1:8400]`, and grpc-go sends an empty one for a target
-//! without a path. This server ignores the authority.
+//! **`:authority` is removed.** `h2` resets each stream whose authority is not a single host, and
+//! has no setting for it. gRPC's C core sends a list such as `10.0.0.1:8400,10.0.0.2:8400`, etcd's
+//! Go client 3.5.0 sends `#initially=[http://10.0.0.1:8400]`, and grpc-go sends an empty one for a
+//! target without a path. This server ignores the authority.
 //!
-//! **A `:path` below `/kv/` that contains a `#` is replaced by [`REJECTED_PATH`].** `h2` would truncate the key at the `#`, and the request would affect the wrong key.
+//! **A `:path` below `/kv/` that contains a `#` is replaced by [`REJECTED_PATH`].** `h2` would
+//! truncate the key at the `#`, and the request would affect the wrong key.
 //!
-//! The dynamic table of `h2` thus lacks the `:authority` entries that the client's table has, so the filter renumbers the indexes:
+//! The dynamic table of `h2` thus lacks the `:authority` entries that the client's table has, so
+//! the filter renumbers the indexes:
 //!
 //! ```text
 //!  client   62 te   63 :authority   64 :path   65 :authority   66 token
 //!  h2       62 te                   63 :path                   64 token
 //! ```
 //!
-//! No rewritten entry is larger than the original, so `h2` never evicts an entry that the client's table still has. The filter therefore need not track entry sizes.
+//! No rewritten entry is larger than the original, so `h2` never evicts an entry that the client's
+//! table still has. The filter therefore need not track entry sizes.
 
 use crate::rpc::client_port::raw;
 
@@ -24,14 +28,18 @@ const ROOT_PATH: usize = 4;
 const INDEX_PATH: usize = 5;
 const FIRST_DYNAMIC: usize = 62;
 
-/// The Huffman encodings of `:authority` and `:path`. A string has only one valid encoding, so names can be compared without decoding them.
+/// The Huffman encodings of `:authority` and `:path`. A string has only one valid encoding, so
+/// names can be compared without decoding them.
 const HUFFMAN_AUTHORITY: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 const HUFFMAN_PATH: &[u8] = b"\xb9\x58\xd3\x3f";
 
-/// The replacement for a key path that contains a `#`. Its empty query makes the request fail, with a message that also explains `#`. It is no longer than any path that it replaces, so no HPACK table entry grows.
+/// The replacement for a key path that contains a `#`. Its empty query makes the request fail, with
+/// a message that also explains `#`. It is no longer than any path that it replaces, so no HPACK
+/// table entry grows.
 const REJECTED_PATH: &[u8] = b"/kv/?";
 
-/// The number of Huffman codes of each length in bits (RFC 7541, appendix B). The code is canonical, so these counts are enough to find where each symbol ends.
+/// The number of Huffman codes of each length in bits (RFC 7541, appendix B). The code is
+/// canonical, so these counts are enough to find where each symbol ends.
 const CODES_BY_LENGTH: [u32; 31] = [
     0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19,
     29, 0, 4,
@@ -39,9 +47,11 @@ const CODES_BY_LENGTH: [u32; 31] = [
 /// The Huffman code of `#`, and its length in bits.
 const NUMBER_SIGN: (u32, usize) = (0xffa, 12);
 
-/// Rewrites header blocks, and tracks which entries of the client's dynamic table are an `:authority` or a `:path`.
+/// Rewrites header blocks, and tracks which entries of the client's dynamic table are an
+/// `:authority` or a `:path`.
 ///
-/// Both fields are bit sets in which bit 0 is the newest entry. The table has 4,096 bytes and an entry takes at least 32, so 128 bits cover all entries.
+/// Both fields are bit sets in which bit 0 is the newest entry. The table has 4,096 bytes and an
+/// entry takes at least 32, so 128 bits cover all entries.
 #[derive(Debug, Default)]
 pub(super) struct FieldFilter {
     authorities: u128,
@@ -92,7 +102,8 @@ impl FieldFilter {
         Some(())
     }
 
-    /// Consumes the literal field at the start of `block`, appends its rewritten form to `out`, and returns its name. `mask` selects the bits of the first byte that hold the index of the name.
+    /// Consumes the literal field at the start of `block`, appends its rewritten form to `out`, and
+    /// returns its name. `mask` selects the bits of the first byte that hold the index of the name.
     fn rewrite_literal(&self, block: &mut &[u8], mask: u8, out: &mut Vec<u8>) -> Option<FieldName> {
         let first = block[0];
         let (mut name, index) = self.look_up(take_integer(block, mask)?)?;
@@ -118,7 +129,8 @@ impl FieldFilter {
         Some(name)
     }
 
-    /// Returns the name of the entry at `index` in the client's tables, and the index that the same entry has in the tables of `h2`.
+    /// Returns the name of the entry at `index` in the client's tables, and the index that the same
+    /// entry has in the tables of `h2`.
     fn look_up(&self, index: usize) -> Option<(FieldName, usize)> {
         let age = match index {
             AUTHORITY => return Some((FieldName::Authority, index)),
@@ -144,7 +156,9 @@ impl FieldFilter {
 impl HpackString<'_> {
     fn name(self) -> FieldName {
         match self {
-            HpackString::Plain(b":authority") | HpackString::Huffman(HUFFMAN_AUTHORITY) => FieldName::Authority,
+            HpackString::Plain(b":authority") | HpackString::Huffman(HUFFMAN_AUTHORITY) => {
+                FieldName::Authority
+            }
             HpackString::Plain(b":path") | HpackString::Huffman(HUFFMAN_PATH) => FieldName::Path,
             _ => FieldName::Other,
         }
@@ -152,7 +166,9 @@ impl HpackString<'_> {
 
     fn is_key_with_fragment(self) -> bool {
         match self {
-            HpackString::Plain(path) => path.starts_with(raw::PREFIX.as_bytes()) && path.contains(&b'#'),
+            HpackString::Plain(path) => {
+                path.starts_with(raw::PREFIX.as_bytes()) && path.contains(&b'#')
+            }
             // The pattern matches the 26 bits that encode `/kv/` in the Huffman code.
             HpackString::Huffman(path @ [0x63, 0xaf, 0x76, ..0x40, ..]) => has_number_sign(path),
             HpackString::Huffman(_) => false,
@@ -165,7 +181,8 @@ fn has_number_sign(coded: &[u8]) -> bool {
     let bits = coded.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1));
     let mut code = 0;
     let mut length = 0;
-    // A code of the current length is complete if it is below `end`. Otherwise it is the prefix of a longer code.
+    // A code of the current length is complete if it is below `end`. Otherwise it is the prefix of
+    // a longer code.
     let mut end = 0;
 
     for bit in bits {
@@ -184,7 +201,8 @@ fn has_number_sign(coded: &[u8]) -> bool {
     false
 }
 
-/// Consumes an HPACK integer whose prefix is in the bits `mask` of the first byte. Like `h2`, rejects an integer of more than five bytes.
+/// Consumes an HPACK integer whose prefix is in the bits `mask` of the first byte. Like `h2`,
+/// rejects an integer of more than five bytes.
 fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
     let mut value = usize::from(block.split_off_first()? & mask);
     if value < usize::from(mask) {
@@ -201,7 +219,8 @@ fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
     None
 }
 
-/// Appends `value` as an HPACK integer whose prefix is in the bits `mask`. The other bits of the first byte are copied from `first`.
+/// Appends `value` as an HPACK integer whose prefix is in the bits `mask`. The other bits of the
+/// first byte are copied from `first`.
 fn put_integer(first: u8, mask: u8, value: usize, out: &mut Vec<u8>) {
     let Some(mut rest) = value.checked_sub(usize::from(mask)) else {
         return out.push(first & !mask | value as u8);

@@ -1,11 +1,13 @@
-//! Splits the bytes that `h2` reads or writes into HTTP/2 frame headers and payloads, however the bytes arrive.
+//! Splits the bytes that `h2` reads or writes into HTTP/2 frame headers and payloads, however the
+//! bytes arrive.
 
 use bytes::BufMut;
 
 /// The length of the connection preface, which precedes the first frame of a client.
 const PREFACE_BYTES: usize = 24;
 const HEAD_BYTES: usize = 9;
-/// The largest frame payload that every HTTP/2 endpoint must accept. This server accepts no larger one.
+/// The largest frame payload that every HTTP/2 endpoint must accept. This server accepts no larger
+/// one.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
 pub(super) const DATA: u8 = 0;
@@ -23,7 +25,8 @@ pub(super) const END_STREAM: u8 = 0x1;
 pub(super) const END_HEADERS: u8 = 0x4;
 pub(super) const PADDED: u8 = 0x8;
 
-/// An incremental parser of HTTP/2 frames. The default parses the bytes that a server sends, which have no preface.
+/// An incremental parser of HTTP/2 frames. The default parses the bytes that a server sends, which
+/// have no preface.
 #[derive(Debug, Default)]
 pub(super) struct FrameParser {
     /// The bytes of the next frame header received so far.
@@ -52,12 +55,14 @@ pub(super) enum FramePart<'a> {
 }
 
 impl FrameParser {
-    /// Returns a parser for the bytes that a client sends. It returns the connection preface as if that were a payload.
+    /// Returns a parser for the bytes that a client sends. It returns the connection preface as if
+    /// that were a payload.
     pub(super) fn for_client() -> FrameParser {
         FrameParser { payload_bytes: PREFACE_BYTES, ..FrameParser::default() }
     }
 
-    /// Consumes the next frame header or payload part from `bytes`. Returns `None` if more bytes are needed.
+    /// Consumes the next frame header or payload part from `bytes`. Returns `None` if more bytes
+    /// are needed.
     #[inline]
     pub(super) fn next<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<FramePart<'a>> {
         if self.payload_bytes > 0 {

@@ -1,6 +1,9 @@
-//! Filters a client's HTTP/2 frames before `h2` reads them, and rewrites their header blocks with [`FieldFilter`].
+//! Filters a client's HTTP/2 frames before `h2` reads them, and rewrites their header blocks with
+//! [`FieldFilter`].
 //!
-//! A header field may span frames, and each frame begins with its length. So a header block is collected, rewritten as a whole, and split into frames again. DATA that follows the client's [reset](RecentResets) of its stream is dropped. All other frames pass through unchanged.
+//! A header field may span frames, and each frame begins with its length. So a header block is
+//! collected, rewritten as a whole, and split into frames again. DATA that follows the client's
+//! [reset](RecentResets) of its stream is dropped. All other frames pass through unchanged.
 //!
 //! ```text
 //!  HEADERS (padding, priority) CONTINUATION ... --> block --> fields --> HEADERS (priority) ...
@@ -10,19 +13,21 @@ use tokio::io::ReadBuf;
 
 use super::fields::FieldFilter;
 use super::frames::{
-    CONTINUATION, DATA, END_HEADERS, FrameHead, FramePart, FrameParser, HEADERS, MAX_PAYLOAD_BYTES,
+    CONTINUATION, DATA, END_HEADERS, FrameHead, FrameParser, FramePart, HEADERS, MAX_PAYLOAD_BYTES,
     PADDED, RST_STREAM,
 };
-use super::window_updates::WindowUpdates;
 use super::resets::RecentResets;
+use super::window_updates::WindowUpdates;
 use crate::service::ClientLimits;
 
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
-/// The maximum size of a header block. It matches `h2`, which responds with 431 to blocks of up to four times the header limit, and closes the connection beyond that.
+/// The maximum size of a header block. It matches `h2`, which responds with 431 to blocks of up to
+/// four times the header limit, and closes the connection beyond that.
 const MAX_BLOCK_BYTES: usize = 4 * ClientLimits::MAX_HEAD_BYTES;
-/// The capacity that each buffer retains when it is cleared, so that a typical header block needs no allocation.
+/// The capacity that each buffer retains when it is cleared, so that a typical header block needs
+/// no allocation.
 const RETAINED_CAPACITY_BYTES: usize = 2 << 10;
 
 /// The filter between the bytes received from a client and `h2`.
@@ -62,7 +67,8 @@ impl HeaderFilter {
         }
     }
 
-    /// Filters bytes from `received` into `out`, until `out` is full or no bytes are left. The responses to dropped DATA frames are queued in `updates`.
+    /// Filters bytes from `received` into `out`, until `out` is full or no bytes are left. The
+    /// responses to dropped DATA frames are queued in `updates`.
     pub(super) fn pass(
         &mut self,
         received: &mut &[u8],
@@ -84,7 +90,9 @@ impl HeaderFilter {
                 None => continue,
                 Some(FramePart::Head(head)) => self.begin_frame(head, updates),
                 Some(FramePart::Payload(_)) if self.is_dropping => {}
-                Some(FramePart::Payload(bytes)) if self.block_head.is_none() => out.put_slice(bytes),
+                Some(FramePart::Payload(bytes)) if self.block_head.is_none() => {
+                    out.put_slice(bytes)
+                }
                 Some(FramePart::Payload(bytes)) => self.block.extend_from_slice(bytes),
             }
             if let Some(block_head) = self.block_head
@@ -126,7 +134,8 @@ impl HeaderFilter {
             self.resets.add(head.stream);
         }
 
-        // An oversized frame is passed on unfiltered, because `h2` closes the connection as soon as it reads the frame's header.
+        // An oversized frame is passed on unfiltered, because `h2` closes the connection as soon as
+        // it reads the frame's header.
         let fits = head.len <= MAX_PAYLOAD_BYTES;
         match self.block_head {
             None if head.kind == HEADERS && fits => self.block_head = Some(head),
@@ -145,7 +154,8 @@ impl HeaderFilter {
         }
     }
 
-    /// Handles the end of a frame within the header block that `block_head` began. After the last frame, rewrites the block and queues it for `h2`. Returns `None` if the block is invalid.
+    /// Handles the end of a frame within the header block that `block_head` began. After the last
+    /// frame, rewrites the block and queues it for `h2`. Returns `None` if the block is invalid.
     fn end_frame(&mut self, block_head: FrameHead) -> Option<()> {
         if self.frame.kind == HEADERS && block_head.flags & PADDED != 0 {
             let padding_bytes = usize::from(*self.block.first()?);
@@ -162,8 +172,10 @@ impl HeaderFilter {
         self.rewritten.extend_from_slice(priority);
         self.fields.rewrite(fields, &mut self.rewritten)?;
 
-        // Split the rewritten block into one HEADERS frame and as many CONTINUATION frames as needed.
-        let mut head = FrameHead { flags: block_head.flags & !(PADDED | END_HEADERS), ..block_head };
+        // Split the rewritten block into one HEADERS frame and as many CONTINUATION frames as
+        // needed.
+        let mut head =
+            FrameHead { flags: block_head.flags & !(PADDED | END_HEADERS), ..block_head };
         let mut rest = self.rewritten.as_slice();
         while let Some(payload) = rest.split_off(..MAX_PAYLOAD_BYTES) {
             FrameHead { len: payload.len(), ..head }.put(&mut self.output);
@@ -178,7 +190,9 @@ impl HeaderFilter {
         Some(())
     }
 
-    /// Makes `h2` close the connection with PROTOCOL_ERROR, by passing it a CONTINUATION frame without a preceding HEADERS. Just skipping an invalid block would leave the client and `h2` with different dynamic tables.
+    /// Makes `h2` close the connection with PROTOCOL_ERROR, by passing it a CONTINUATION frame
+    /// without a preceding HEADERS. Just skipping an invalid block would leave the client and `h2`
+    /// with different dynamic tables.
     fn force_protocol_error(&mut self, block_head: FrameHead) {
         FrameHead { len: 0, kind: CONTINUATION, ..block_head }.put(&mut self.output);
         self.end_block();
@@ -201,7 +215,8 @@ mod tests {
     use super::*;
 
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    /// The HPACK encoding of an `:authority` field. Tests put it outside header fields, where the filter must leave it unchanged.
+    /// The HPACK encoding of an `:authority` field. Tests put it outside header fields, where the
+    /// filter must leave it unchanged.
     const DECOY: &[u8] = b"\x41\x03a,b";
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
@@ -211,7 +226,8 @@ mod tests {
         out
     }
 
-    /// Returns the bytes that `h2` reads for `frames`, if the socket delivers `socket_bytes` at a time and `h2` reads `h2_bytes` at a time.
+    /// Returns the bytes that `h2` reads for `frames`, if the socket delivers `socket_bytes` at a
+    /// time and `h2` reads `h2_bytes` at a time.
     fn passed(frames: &[Vec<u8>], socket_bytes: usize, h2_bytes: usize) -> Vec<u8> {
         let mut filter = HeaderFilter::new(10);
         let mut buffer = vec![0; h2_bytes];

@@ -1,6 +1,10 @@
-//! The buffered socket below `h2`. It corks writes, which means that it collects them and sends them together, and it detects floods of control frames.
+//! The buffered socket below `h2`. It corks writes, which means that it collects them and sends
+//! them together, and it detects floods of control frames.
 //!
-//! `h2` flushes each time it is polled, which would send every response separately. Here a flush does nothing: bytes stay in the send buffer until the connection's time slice ends, and [`CorkedSocket::poll_send`] then sends them at once. A full buffer is sent early. If the client does not read, the buffer stays full and `h2` has to wait, along with all later responses.
+//! `h2` flushes each time it is polled, which would send every response separately. Here a flush
+//! does nothing: bytes stay in the send buffer until the connection's time slice ends, and
+//! [`CorkedSocket::poll_send`] then sends them at once. A full buffer is sent early. If the client
+//! does not read, the buffer stays full and `h2` has to wait, along with all later responses.
 //!
 //! ```text
 //!   h2 --poll_write--> FrameSplitter --> send buffer (about 256 KiB) --end of time slice--> send(2)
@@ -16,27 +20,36 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::frames::{ACK, DATA, FrameHead, FramePart, FrameParser, HEADERS, RST_STREAM, SETTINGS};
+use super::frames::{ACK, DATA, FrameHead, FrameParser, FramePart, HEADERS, RST_STREAM, SETTINGS};
 use super::headers::HeaderFilter;
 use super::messages::FrameSplitter;
 use crate::rpc::stream::{MaybeTlsStream, TLS_HANDSHAKE};
 
-/// The maximum size of one read from the socket. A connection also stops reading for the rest of its time slice after this many bytes.
+/// The maximum size of one read from the socket. A connection also stops reading for the rest of
+/// its time slice after this many bytes.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 /// The initial size of the read buffer. It grows to [`READ_AHEAD_BYTES`] once a read fills it.
 const FIRST_READ_BYTES: usize = 4 << 10;
 
-/// The limit of the send buffer, in which bytes wait for the end of the time slice or for a slow client. The frame headers and WINDOW_UPDATE frames that the [`FrameSplitter`] adds may exceed it.
+/// The limit of the send buffer, in which bytes wait for the end of the time slice or for a slow
+/// client. The frame headers and WINDOW_UPDATE frames that the [`FrameSplitter`] adds may exceed
+/// it.
 const MAX_SEND_BUFFER_BYTES: usize = 256 << 10;
 
-/// The cost that flood detection charges for each received frame other than HEADERS and DATA, such as PING.
+/// The cost that flood detection charges for each received frame other than HEADERS and DATA, such
+/// as PING.
 ///
-/// Correct clients send these frames along with their calls and in response to data. So each byte sent to the client reduces its debt by one, and the HEADERS of each call cancel the cost of [`FRAMES_PER_CALL`] frames. The acknowledgement of a PING is shorter than this cost, so a flood cannot pay for itself.
+/// Correct clients send these frames along with their calls and in response to data. So each byte
+/// sent to the client reduces its debt by one, and the HEADERS of each call cancel the cost of
+/// [`FRAMES_PER_CALL`] frames. The acknowledgement of a PING is shorter than this cost, so a flood
+/// cannot pay for itself.
 const FRAME_COST_BYTES: usize = 32;
 const FRAMES_PER_CALL: usize = 4;
-/// The debt from control frames at which a connection counts as flooded: about 8,000 frames between two ticks.
+/// The debt from control frames at which a connection counts as flooded: about 8,000 frames between
+/// two ticks.
 const MAX_CONTROL_DEBT_BYTES: usize = 256 << 10;
-/// The maximum number of SETTINGS frames between two ticks. They have a lower limit than other control frames, because `h2` visits all open streams for each.
+/// The maximum number of SETTINGS frames between two ticks. They have a lower limit than other
+/// control frames, because `h2` visits all open streams for each.
 const MAX_SETTINGS: usize = 100;
 
 /// A socket with its read and write buffers.
@@ -49,22 +62,30 @@ pub(in crate::rpc::client_port) struct CorkedSocket {
     header_filter: HeaderFilter,
     pub(super) splitter: Rc<RefCell<FrameSplitter>>,
     send_buffer: BytesMut,
-    /// The number of bytes read from the socket in this time slice. After [`READ_AHEAD_BYTES`], reading waits for the next time slice, so that a busy client does not block the executor.
+    /// The number of bytes read from the socket in this time slice. After [`READ_AHEAD_BYTES`],
+    /// reading waits for the next time slice, so that a busy client does not block the executor.
     slice_read_bytes: usize,
-    /// True if a read was postponed by one of this type's own limits. The socket will not wake the task for it, so the connection must schedule another time slice itself.
+    /// True if a read was postponed by one of this type's own limits. The socket will not wake the
+    /// task for it, so the connection must schedule another time slice itself.
     needs_repoll: bool,
     /// True while reading is paused, so that new requests stay in the client.
     is_paused: bool,
-    /// True while many large requests wait for admission on this executor. See [`CorkedSocket::set_overloaded`].
+    /// True while many large requests wait for admission on this executor. See
+    /// [`CorkedSocket::set_overloaded`].
     is_overloaded: bool,
-    /// The number of bytes read while the send buffer was full, since the client last read anything. Each received frame may make `h2` queue a response, so reading pauses after [`READ_AHEAD_BYTES`].
+    /// The number of bytes read while the send buffer was full, since the client last read
+    /// anything. Each received frame may make `h2` queue a response, so reading pauses after
+    /// [`READ_AHEAD_BYTES`].
     read_while_full_bytes: usize,
     frames: FrameParser,
-    /// True if a RST_STREAM has arrived since the last [`CorkedSocket::take_reset`], which means that the client cancelled a call.
+    /// True if a RST_STREAM has arrived since the last [`CorkedSocket::take_reset`], which means
+    /// that the client cancelled a call.
     has_reset: bool,
-    /// The cost of the control frames received since the last tick, minus the credit for calls and sent bytes. See [`FRAME_COST_BYTES`].
+    /// The cost of the control frames received since the last tick, minus the credit for calls and
+    /// sent bytes. See [`FRAME_COST_BYTES`].
     control_debt_bytes: usize,
-    /// The number of RST_STREAM frames that the client may send without adding to its flood debt. Each stream that it opens earns one, up to `max_streams`, and they never expire.
+    /// The number of RST_STREAM frames that the client may send without adding to its flood debt.
+    /// Each stream that it opens earns one, up to `max_streams`, and they never expire.
     free_reset_count: u32,
     max_streams: u32,
     /// The number of SETTINGS frames received since the last tick.
@@ -73,7 +94,8 @@ pub(in crate::rpc::client_port) struct CorkedSocket {
     activity: SocketActivity,
 }
 
-/// What a client has done on its socket between two ticks. The keepalive and the timeout for unread responses use it.
+/// What a client has done on its socket between two ticks. The keepalive and the timeout for unread
+/// responses use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SocketActivity {
     /// True if bytes arrived from the client.
@@ -134,7 +156,8 @@ impl CorkedSocket {
         self.needs_repoll = false;
     }
 
-    /// Returns true if a read was postponed, so that the connection must schedule another time slice.
+    /// Returns true if a read was postponed, so that the connection must schedule another time
+    /// slice.
     pub(super) fn needs_repoll(&self) -> bool {
         self.needs_repoll
     }
@@ -147,14 +170,19 @@ impl CorkedSocket {
 
     /// Sets whether many large requests wait for admission on this executor.
     ///
-    /// A new connection may send 64 KiB before its stream windows are reduced, and a burst can arrive on thousands of connections. So under overload, those first bytes are read in small steps until the connection is paused, and no connection keeps its large read buffer between two time slices.
+    /// A new connection may send 64 KiB before its stream windows are reduced, and a burst can
+    /// arrive on thousands of connections. So under overload, those first bytes are read in small
+    /// steps until the connection is paused, and no connection keeps its large read buffer between
+    /// two time slices.
     pub(super) fn set_overloaded(&mut self, is_overloaded: bool) {
         self.is_overloaded = is_overloaded;
     }
 
-    /// Frees the large read buffer at the end of a time slice, if it is empty and the executor is overloaded.
+    /// Frees the large read buffer at the end of a time slice, if it is empty and the executor is
+    /// overloaded.
     pub(super) fn end_time_slice(&mut self) {
-        if self.is_overloaded && self.unread.is_empty() && self.read_ahead.len() > FIRST_READ_BYTES {
+        if self.is_overloaded && self.unread.is_empty() && self.read_ahead.len() > FIRST_READ_BYTES
+        {
             self.read_ahead = Vec::new();
             self.unread = 0..0;
         }
@@ -162,7 +190,8 @@ impl CorkedSocket {
 
     /// Returns true if the client has cancelled a call since this method last returned true.
     pub(super) fn take_reset(&mut self) -> bool {
-        // Wait until `h2` has read all received bytes, or it might not have seen the RST_STREAM yet.
+        // Wait until `h2` has read all received bytes, or it might not have seen the RST_STREAM
+        // yet.
         self.unread.is_empty() && std::mem::take(&mut self.has_reset)
     }
 
@@ -186,7 +215,9 @@ impl CorkedSocket {
         self.stream.poll_flush(cx)
     }
 
-    /// Returns the client's activity since the last tick, and resets the flood counters. If nothing has arrived and nothing is buffered, frees the buffers, so that an idle connection needs almost no memory.
+    /// Returns the client's activity since the last tick, and resets the flood counters. If nothing
+    /// has arrived and nothing is buffered, frees the buffers, so that an idle connection needs
+    /// almost no memory.
     pub(super) fn tick(&mut self) -> SocketActivity {
         self.control_debt_bytes = 0;
         self.settings_count = 0;
@@ -203,9 +234,12 @@ impl CorkedSocket {
             self.header_filter.shrink();
         }
 
-        // The splitter's state for an ended stream is needed only while `h2` still has bytes of it. `h2` holds bytes back only while the send buffer is not empty, and for at most `max_streams` streams.
+        // The splitter's state for an ended stream is needed only while `h2` still has bytes of it.
+        // `h2` holds bytes back only while the send buffer is not empty, and for at most
+        // `max_streams` streams.
         let mut splitter = self.splitter.borrow_mut();
-        let drops_ended = self.send_buffer.is_empty() || splitter.stream_count() > self.max_streams as usize;
+        let drops_ended =
+            self.send_buffer.is_empty() || splitter.stream_count() > self.max_streams as usize;
         splitter.shrink(drops_ended);
         activity
     }
@@ -249,7 +283,8 @@ impl CorkedSocket {
 
         self.inspect_frames(read);
         if self.is_flooded() {
-            // Keep these frames from `h2`, so that it spends no time on them. The connection is closed at the end of this time slice.
+            // Keep these frames from `h2`, so that it spends no time on them. The connection is
+            // closed at the end of this time slice.
             return Poll::Pending;
         }
 
@@ -258,7 +293,8 @@ impl CorkedSocket {
         Poll::Ready(Ok(()))
     }
 
-    /// Scans the first `read` bytes of the read buffer for frames, and updates the counters that detect floods and cancellations.
+    /// Scans the first `read` bytes of the read buffer for frames, and updates the counters that
+    /// detect floods and cancellations.
     fn inspect_frames(&mut self, read: usize) {
         let mut received = &self.read_ahead[..read];
         let updates = &mut self.splitter.borrow_mut().window_updates;
@@ -296,13 +332,18 @@ impl AsyncRead for CorkedIo {
         let filled_bytes = out.filled().len();
         loop {
             let mut unread = &socket.read_ahead[socket.unread.clone()];
-            socket.header_filter.pass(&mut unread, out, &mut socket.splitter.borrow_mut().window_updates);
+            socket.header_filter.pass(
+                &mut unread,
+                out,
+                &mut socket.splitter.borrow_mut().window_updates,
+            );
             socket.unread.start = socket.unread.end - unread.len();
             if out.filled().len() > filled_bytes || out.remaining() == 0 {
                 return Poll::Ready(Ok(()));
             }
 
-            // The filter may have consumed all bytes without output. `h2` would take an empty read for the end of the stream, so read more first.
+            // The filter may have consumed all bytes without output. `h2` would take an empty read
+            // for the end of the stream, so read more first.
             ready!(socket.poll_fill(cx))?;
             if socket.unread.is_empty() {
                 return Poll::Ready(Ok(()));

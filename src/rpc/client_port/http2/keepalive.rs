@@ -27,13 +27,15 @@ impl PingKeepalive {
         }
     }
 
-    /// Returns true if no ping is outstanding. Otherwise the task is woken when the acknowledgement arrives.
+    /// Returns true if no ping is outstanding. Otherwise the task is woken when the acknowledgement
+    /// arrives.
     pub(super) fn poll_ping_acked(&mut self, cx: &mut Context<'_>) -> bool {
         self.is_ping_pending = self.is_ping_pending && self.ping.poll_pong(cx).is_pending();
         !self.is_ping_pending
     }
 
-    /// Updates the time for which the client has been silent, and sends a ping if one is due. Returns false if the client has timed out. Call it every `tick_ms`.
+    /// Updates the time for which the client has been silent, and sends a ping if one is due.
+    /// Returns false if the client has timed out. Call it every `tick_ms`.
     pub(super) fn tick(
         &mut self,
         has_received: bool,
@@ -46,7 +48,8 @@ impl PingKeepalive {
             self.ping(cx);
         }
 
-        // The ping is sent at the first tick at or after the keepalive interval, and the timeout counts from that tick.
+        // The ping is sent at the first tick at or after the keepalive interval, and the timeout
+        // counts from that tick.
         let ping_sent_ms = limits.keepalive_interval_ms.div_ceil(tick_ms).saturating_mul(tick_ms);
         self.silent_ms.saturating_sub(ping_sent_ms) < limits.keepalive_timeout_ms
     }

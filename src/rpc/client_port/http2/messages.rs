@@ -1,13 +1,16 @@
-//! Sends each gRPC message in its own DATA frame, as etcd does. gRPC does not guarantee that, but Erlang's `eetcd` decodes only one message per frame, and drops the rest.
+//! Sends each gRPC message in its own DATA frame, as etcd does. gRPC does not guarantee that, but
+//! Erlang's `eetcd` decodes only one message per frame, and drops the rest.
 //!
-//! One frame costs `h2` about as much time as one watch event costs the whole server. So `h2` is given batches of whole messages, and its frames are split on their way to the socket:
+//! One frame costs `h2` about as much time as one watch event costs the whole server. So `h2` is
+//! given batches of whole messages, and its frames are split on their way to the socket:
 //!
 //! ```text
 //!  MessageSender --- batches of up to 16 KiB ---> h2 --- frames ---> FrameSplitter --- frames ---> send buffer
 //!        '--------------------- the length of each message ----------------^
 //! ```
 //!
-//! Flow control counts only payload bytes, so a frame may be split anywhere. As on etcd, a message takes several frames only if it exceeds 16 KiB or the client's window.
+//! Flow control counts only payload bytes, so a frame may be split anywhere. As on etcd, a message
+//! takes several frames only if it exceeds 16 KiB or the client's window.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -19,21 +22,24 @@ use foldhash::fast::RandomState;
 use h2::SendStream;
 use hashbrown::HashMap;
 
-use super::frames::{DATA, FrameHead, FramePart, FrameParser, MAX_PAYLOAD_BYTES};
+use super::frames::{DATA, FrameHead, FrameParser, FramePart, MAX_PAYLOAD_BYTES};
 use super::window_updates::WindowUpdates;
 use crate::rpc::client_port::exchange::AbortReason;
 use crate::rpc::client_port::grpc::framing::framed_bytes;
 
-/// Splits the DATA frames that `h2` writes at the boundaries of gRPC messages, for the streams that use a [`MessageSender`].
+/// Splits the DATA frames that `h2` writes at the boundaries of gRPC messages, for the streams that
+/// use a [`MessageSender`].
 #[derive(Default)]
 pub(super) struct FrameSplitter {
     frames: FrameParser,
-    /// The header of the current frame of `h2`, if that frame is being split. Its length counts only the bytes that are not yet assigned to an output frame.
+    /// The header of the current frame of `h2`, if that frame is being split. Its length counts
+    /// only the bytes that are not yet assigned to an output frame.
     splitting: Option<FrameHead>,
     /// The number of payload bytes still to be appended to the last frame in the send buffer.
     missing_bytes: usize,
     backlogs: HashMap<u32, StreamBacklog, RandomState>,
-    /// The writer of WINDOW_UPDATE frames. It sees each frame before the splitter, so that the output of `h2` is parsed only once.
+    /// The writer of WINDOW_UPDATE frames. It sees each frame before the splitter, so that the
+    /// output of `h2` is parsed only once.
     pub(super) window_updates: WindowUpdates,
 }
 
@@ -48,25 +54,30 @@ struct StreamBacklog {
     has_ended: bool,
 }
 
-/// Passes the gRPC messages of one response to `h2`, and records their lengths for the [`FrameSplitter`].
+/// Passes the gRPC messages of one response to `h2`, and records their lengths for the
+/// [`FrameSplitter`].
 pub(super) struct MessageSender {
     splitter: Rc<RefCell<FrameSplitter>>,
     stream: u32,
-    /// The number of bytes of the current message that are still to come. Zero between two messages.
+    /// The number of bytes of the current message that are still to come. Zero between two
+    /// messages.
     remaining_bytes: usize,
-    /// Collects a message that fits in one frame, but arrives in several chunks. `h2` has already reserved the window for the whole message.
+    /// Collects a message that fits in one frame, but arrives in several chunks. `h2` has already
+    /// reserved the window for the whole message.
     gathered: BytesMut,
 }
 
 impl FrameSplitter {
-    /// Appends the next bytes that `h2` writes to the send buffer, splitting DATA frames where needed.
+    /// Appends the next bytes that `h2` writes to the send buffer, splitting DATA frames where
+    /// needed.
     pub(super) fn write(&mut self, mut bytes: &[u8], send_buffer: &mut BytesMut) {
         while let Some(part) = self.frames.next(&mut bytes) {
             if self.window_updates.intercept(&part, send_buffer) {
                 continue;
             }
             match (part, self.splitting) {
-                // Only frames without flags are split. A gRPC response ends with trailers, so its DATA frames never have END_STREAM, and no flag has to move to a later frame.
+                // Only frames without flags are split. A gRPC response ends with trailers, so its
+                // DATA frames never have END_STREAM, and no flag has to move to a later frame.
                 (FramePart::Head(head @ FrameHead { kind: DATA, flags: 0, .. }), _)
                     if self.backlogs.contains_key(&head.stream) =>
                 {
@@ -77,19 +88,24 @@ impl FrameSplitter {
                     head.put(send_buffer);
                 }
                 (FramePart::Payload(payload), None) => send_buffer.extend_from_slice(payload),
-                (FramePart::Payload(payload), Some(frame)) => self.split(frame, payload, send_buffer),
+                (FramePart::Payload(payload), Some(frame)) => {
+                    self.split(frame, payload, send_buffer)
+                }
             }
         }
     }
 
-    /// Appends the queued WINDOW_UPDATE frames to the send buffer, unless `h2` is in the middle of a frame.
+    /// Appends the queued WINDOW_UPDATE frames to the send buffer, unless `h2` is in the middle of
+    /// a frame.
     pub(super) fn write_window_updates(&mut self, send_buffer: &mut BytesMut) {
         if self.frames.is_complete() {
             self.window_updates.write(send_buffer);
         }
     }
 
-    /// Frees unused memory. If `drops_ended` is true, also removes the backlogs of ended streams. They could otherwise stay forever, because `h2` never writes the data of a stream that was reset.
+    /// Frees unused memory. If `drops_ended` is true, also removes the backlogs of ended streams.
+    /// They could otherwise stay forever, because `h2` never writes the data of a stream that was
+    /// reset.
     pub(super) fn shrink(&mut self, drops_ended: bool) {
         self.backlogs.retain(|_, backlog| {
             backlog.lengths.shrink_to_fit();
@@ -102,9 +118,11 @@ impl FrameSplitter {
         self.backlogs.len()
     }
 
-    /// Appends the next `payload` bytes of a frame of `h2` to the send buffer, and starts a new frame at each message boundary.
+    /// Appends the next `payload` bytes of a frame of `h2` to the send buffer, and starts a new
+    /// frame at each message boundary.
     fn split(&mut self, mut frame: FrameHead, mut payload: &[u8], send_buffer: &mut BytesMut) {
-        // `shrink` may have removed the backlog of an ended stream in the middle of a frame. The rest of the frame is then written unsplit.
+        // `shrink` may have removed the backlog of an ended stream in the middle of a frame. The
+        // rest of the frame is then written unsplit.
         let mut dropped = StreamBacklog::default();
         let backlog = self.backlogs.get_mut(&frame.stream).unwrap_or(&mut dropped);
 
@@ -136,7 +154,8 @@ impl FrameSplitter {
 }
 
 impl StreamBacklog {
-    /// Returns the length of the next frame, at most `max_bytes`, and removes that many bytes from the backlog.
+    /// Returns the length of the next frame, at most `max_bytes`, and removes that many bytes from
+    /// the backlog.
     fn take(&mut self, max_bytes: usize) -> usize {
         let len = self.lengths.pop_front().unwrap_or(max_bytes);
         if len > max_bytes {
@@ -151,7 +170,8 @@ impl MessageSender {
         MessageSender { splitter, stream, remaining_bytes: 0, gathered: BytesMut::new() }
     }
 
-    /// Sends the start of `chunk` as the client's window allows, and advances `chunk` by at least one byte when it returns `Ready`. `chunk` must not end within the prefix of a message.
+    /// Sends the start of `chunk` as the client's window allows, and advances `chunk` by at least
+    /// one byte when it returns `Ready`. `chunk` must not end within the prefix of a message.
     pub(super) fn poll_send(
         &mut self,
         body: &mut SendStream<Bytes>,
@@ -176,19 +196,24 @@ impl MessageSender {
                 return Poll::Ready(self.gather(body, chunk));
             }
 
-            // The message exceeds the capacity, which both the client's window and the buffer of `h2` limit. Wait until that buffer is empty, so that only the window can cause a split. Do not wait for more window: a client may not enlarge its window before it is used up.
+            // The message exceeds the capacity, which both the client's window and the buffer of
+            // `h2` limit. Wait until that buffer is empty, so that only the window can cause a
+            // split. Do not wait for more window: a client may not enlarge its window before it is
+            // used up.
             if message_bytes <= MAX_PAYLOAD_BYTES {
                 ready!(self.poll_written(cx));
             }
             self.remaining_bytes = message_bytes;
         }
 
-        let capacity_bytes = ready!(poll_capacity(body, self.remaining_bytes.min(chunk.len()), cx))?;
+        let capacity_bytes =
+            ready!(poll_capacity(body, self.remaining_bytes.min(chunk.len()), cx))?;
         self.remaining_bytes -= capacity_bytes;
         Poll::Ready(self.send_part(body, chunk.split_to(capacity_bytes)))
     }
 
-    /// Sends as many complete messages from the start of `chunk` as fit in `capacity_bytes`, with one call to `h2`.
+    /// Sends as many complete messages from the start of `chunk` as fit in `capacity_bytes`, with
+    /// one call to `h2`.
     fn send_batch(
         &self,
         body: &mut SendStream<Bytes>,
@@ -211,8 +236,13 @@ impl MessageSender {
         Ok(body.send_data(chunk.split_to(batch_bytes), false)?)
     }
 
-    /// Moves the next bytes of the current message from `chunk` to `gathered`, and sends the message once it is complete.
-    fn gather(&mut self, body: &mut SendStream<Bytes>, chunk: &mut Bytes) -> Result<(), AbortReason> {
+    /// Moves the next bytes of the current message from `chunk` to `gathered`, and sends the
+    /// message once it is complete.
+    fn gather(
+        &mut self,
+        body: &mut SendStream<Bytes>,
+        chunk: &mut Bytes,
+    ) -> Result<(), AbortReason> {
         let bytes = self.remaining_bytes.min(chunk.len());
         self.gathered.extend_from_slice(&chunk[..bytes]);
         chunk.advance(bytes);
@@ -244,7 +274,8 @@ impl MessageSender {
     }
 }
 
-/// Waits until the stream has send capacity. Returns how many bytes may be sent, at most `wanted_bytes`.
+/// Waits until the stream has send capacity. Returns how many bytes may be sent, at most
+/// `wanted_bytes`.
 pub(super) fn poll_capacity(
     body: &mut SendStream<Bytes>,
     wanted_bytes: usize,

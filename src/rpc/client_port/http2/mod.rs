@@ -6,7 +6,8 @@
 //!  control frames that belong to no call    about 8,000 in 5 s     ENHANCE_YOUR_CALM
 //! ```
 //!
-//! Some clients and proxies need behaviour that `h2` does not offer, so three filters sit between `h2` and the socket:
+//! Some clients and proxies need behaviour that `h2` does not offer, so three filters sit between
+//! `h2` and the socket:
 //!
 //! | direction | file | purpose |
 //! |---|---|---|
@@ -14,11 +15,15 @@
 //! | out | `messages.rs` | sends each message of etcd's API in its own frame |
 //! | out | `window_updates.rs` | gives each stream its own flow-control window |
 //!
-//! A library that implements gRPC itself, such as Erlang's `eetcd`, may rely on details of etcd's responses that gRPC does not guarantee. So in etcd's API, the trailers always have `grpc-status` and `grpc-message`, even after a success. An error after the headers includes `grpc-status-details-bin` only for the user agents of the standard gRPC libraries, whereas an error before the headers always includes it. For `tonic`, small messages share frames, because it closes a connection that has many unread frames.
+//! A library that implements gRPC itself, such as Erlang's `eetcd`, may rely on details of etcd's
+//! responses that gRPC does not guarantee. So in etcd's API, the trailers always have `grpc-status`
+//! and `grpc-message`, even after a success. An error after the headers includes
+//! `grpc-status-details-bin` only for the user agents of the standard gRPC libraries, whereas an
+//! error before the headers always includes it. For `tonic`, small messages share frames, because
+//! it closes a connection that has many unread frames.
 
 mod fields;
 mod frames;
-mod window_updates;
 mod headers;
 mod io;
 mod keepalive;
@@ -27,8 +32,8 @@ mod messages;
 mod resets;
 mod stream;
 mod transport;
+mod window_updates;
 mod windows;
-
 
 pub(super) use io::CorkedSocket;
 pub(super) use transport::Http2Transport;

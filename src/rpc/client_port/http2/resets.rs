@@ -1,8 +1,14 @@
 //! Remembers the streams that a client has just reset, so that their late DATA does not reach `h2`.
 //!
-//! Netty writes RST_STREAM at once but DATA only at its next flush, so the last DATA of a cancelled grpc-java call can follow its reset. `h2` usually responds to that with STREAM_CLOSED. But at a deadline, both sides end the call at the same time. The client's reset then replaces the one that `h2` has not sent yet. `h2` remembers the stream for one tick, and treats DATA on it as an error of the whole connection.
+//! Netty writes RST_STREAM at once but DATA only at its next flush, so the last DATA of a cancelled
+//! grpc-java call can follow its reset. `h2` usually responds to that with STREAM_CLOSED. But at a
+//! deadline, both sides end the call at the same time. The client's reset then replaces the one
+//! that `h2` has not sent yet. `h2` remembers the stream for one tick, and treats DATA on it as an
+//! error of the whole connection.
 
-/// The ids of the streams that the client has recently reset. It keeps at least the last `max_streams` of them, since a client cannot have frames in flight for more streams. It is cleared after a full tick without a reset.
+/// The ids of the streams that the client has recently reset. It keeps at least the last
+/// `max_streams` of them, since a client cannot have frames in flight for more streams. It is
+/// cleared after a full tick without a reset.
 #[derive(Debug)]
 pub(super) struct RecentResets {
     /// Two generations of stream ids, each sorted. When `newer` is full, it replaces `older`.

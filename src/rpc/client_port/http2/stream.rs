@@ -1,6 +1,7 @@
 //! Implements the request body and the responder of a call for one HTTP/2 stream.
 //!
-//! In this module, an error from `h2` always means that the client cancelled the call or disconnected. It ends only this stream.
+//! In this module, an error from `h2` always means that the client cancelled the call or
+//! disconnected. It ends only this stream.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,15 +13,16 @@ use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Response};
 
 use super::linger::LingeringStreams;
-use super::messages::{MessageSender, FrameSplitter, poll_capacity};
+use super::messages::{FrameSplitter, MessageSender, poll_capacity};
 use super::windows::{MAX_GRANT_BYTES, StreamWindow};
-use crate::rpc::client_port::exchange::{AbortReason, RequestBody, HttpResponder};
+use crate::rpc::client_port::exchange::{AbortReason, HttpResponder, RequestBody};
 
 pub(in crate::rpc::client_port) struct StreamBody {
     pub(super) stream: RecvStream,
     pub(super) window: StreamWindow,
     pub(super) splitter: Rc<RefCell<FrameSplitter>>,
-    /// The list that delays the stream's reset if the body is dropped before its end. `None` for gRPC, and for requests without a body.
+    /// The list that delays the stream's reset if the body is dropped before its end. `None` for
+    /// gRPC, and for requests without a body.
     pub(super) lingering: Option<Rc<LingeringStreams>>,
 }
 
@@ -46,7 +48,8 @@ impl StreamBody {
         self.splitter.borrow_mut().window_updates.grant(self.stream.stream_id().as_u32(), bytes);
     }
 
-    /// Discards the bytes that have arrived. Returns true if more may follow, and false if the client has ended or reset the stream.
+    /// Discards the bytes that have arrived. Returns true if more may follow, and false if the
+    /// client has ended or reset the stream.
     fn discard_received(&mut self) -> bool {
         loop {
             match self.poll_data(&mut Context::from_waker(Waker::noop())) {
@@ -63,7 +66,8 @@ impl Drop for StreamBody {
             self.splitter.borrow_mut().window_updates.withdraw(self.stream.stream_id().as_u32());
         }
 
-        // Java's HTTP client does not read an error response before it has sent its whole body. So keep the stream open, and give it enough window to finish.
+        // Java's HTTP client does not read an error response before it has sent its whole body. So
+        // keep the stream open, and give it enough window to finish.
         if let Some(lingering) = self.lingering.take()
             && self.discard_received()
             && lingering.add(&mut self.stream)
@@ -77,7 +81,9 @@ impl RequestBody for StreamBody {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, AbortReason>>> {
         let Some(data) = ready!(self.stream.poll_data(cx)?) else { return Poll::Ready(None) };
 
-        // This returns only connection window, because the stream updates of `h2` are dropped. If requests that wait for admission kept connection window, they would block admitted requests and lease renewals.
+        // This returns only connection window, because the stream updates of `h2` are dropped. If
+        // requests that wait for admission kept connection window, they would block admitted
+        // requests and lease renewals.
         self.stream.flow_control().release_capacity(data.len())?;
         Poll::Ready(Some(Ok(data)))
     }
@@ -127,7 +133,11 @@ impl HttpResponder for StreamResponder {
         self.body().capacity() >= bytes
     }
 
-    fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), AbortReason>> {
+    fn poll_send(
+        &mut self,
+        chunk: &mut Bytes,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), AbortReason>> {
         let body = self.body.as_mut().expect("the head comes first");
         if let Some(messages) = &mut self.messages {
             return messages.poll_send(body, chunk, cx);

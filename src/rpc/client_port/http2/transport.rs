@@ -1,4 +1,5 @@
-//! Drives `h2` for one connection: runs the handshake, opens a call for each stream, and applies flow control and keepalive.
+//! Drives `h2` for one connection: runs the handshake, opens a call for each stream, and applies
+//! flow control and keepalive.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -12,12 +13,12 @@ use h2::{Reason, server};
 use http::header::{CONTENT_TYPE, EXPECT};
 use http::{HeaderMap, Method, Response, StatusCode};
 
-use super::window_updates::H2_WINDOW_BYTES;
 use super::io::{CorkedIo, CorkedSocket};
 use super::keepalive::PingKeepalive;
 use super::linger::LingeringStreams;
 use super::stream::{StreamBody, StreamResponder};
-use super::windows::{StallDetector, StallAction, ConnectionWindows};
+use super::window_updates::H2_WINDOW_BYTES;
+use super::windows::{ConnectionWindows, StallAction, StallDetector};
 use crate::rpc::client_port::backend::ServiceBackend;
 use crate::rpc::client_port::calls::ConnectionCalls;
 use crate::rpc::client_port::connection::{ConnectionEnd, HttpTransport};
@@ -27,7 +28,8 @@ use crate::service::ClientLimits;
 
 /// The maximum number of bytes per response that `h2` buffers for a slow client.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// The maximum number of reset streams that `h2` remembers. Its default would take megabytes per connection.
+/// The maximum number of reset streams that `h2` remembers. Its default would take megabytes per
+/// connection.
 const MAX_RESET_STREAMS: usize = 64;
 
 /// An HTTP/2 connection whose handshake has finished.
@@ -47,18 +49,23 @@ impl Http2Transport {
     ) -> Result<Http2Transport, ConnectionEnd> {
         let ClientLimits { stream_window_bytes, max_streams, tick_ms, .. } = *limits;
         let windows = ConnectionWindows::new(limits);
-        socket.borrow().splitter.borrow_mut().window_updates.initial_window_bytes = windows.stream_bytes();
+        socket.borrow().splitter.borrow_mut().window_updates.initial_window_bytes =
+            windows.stream_bytes();
 
         let mut handshake = server::Builder::new()
             .initial_window_size(H2_WINDOW_BYTES)
             .initial_connection_window_size(windows.connection_bytes())
-            // Make the budget so large that all streams can fill their windows with tiny DATA frames.
+            // Make the budget so large that all streams can fill their windows with tiny DATA
+            // frames.
             .data_frame_budget(stream_window_bytes as usize * max_streams as usize)
             .max_concurrent_reset_streams(MAX_RESET_STREAMS)
-            // `h2` must not remember a reset stream for longer than `resets.rs` does, which is at least one tick.
+            // `h2` must not remember a reset stream for longer than `resets.rs` does, which is at
+            // least one tick.
             .reset_stream_duration(Duration::from_millis(tick_ms))
             .max_concurrent_streams(max_streams)
-            // Disable two guards of `h2` that would disconnect a client that cancels many calls. The socket bounds the memory instead: each time slice accepts all streams that it reads, and reading pauses while responses cannot be sent.
+            // Disable two guards of `h2` that would disconnect a client that cancels many calls.
+            // The socket bounds the memory instead: each time slice accepts all streams that it
+            // reads, and reading pauses while responses cannot be sent.
             .max_pending_accept_reset_streams(usize::MAX)
             .max_local_error_reset_streams(None)
             .max_header_list_size(ClientLimits::MAX_HEAD_BYTES as u32)
@@ -88,7 +95,8 @@ impl Http2Transport {
         })
     }
 
-    /// Closes the connection, and tries once to send a GOAWAY frame with `reason`. It does not wait for the client to read.
+    /// Closes the connection, and tries once to send a GOAWAY frame with `reason`. It does not wait
+    /// for the client to read.
     fn close(&mut self, reason: Reason, cx: &mut Context<'_>) {
         self.h2.abrupt_shutdown(reason);
         let _ = self.h2.poll_closed(cx);
@@ -97,19 +105,24 @@ impl Http2Transport {
 
     /// Queues the SETTINGS frame that reduces the initial stream window, if that is due.
     ///
-    /// Call this only while a call is open, so that the frame precedes the call's response. nginx closes a connection on which a frame arrives between two calls.
+    /// Call this only while a call is open, so that the frame precedes the call's response. nginx
+    /// closes a connection on which a frame arrives between two calls.
     fn narrow_streams(&mut self, cx: &mut Context<'_>) {
-        // This call only makes `h2` send SETTINGS; the real window size is patched in on the way out. It fails until the first SETTINGS are acknowledged, and a later time slice then tries again.
+        // This call only makes `h2` send SETTINGS; the real window size is patched in on the way
+        // out. It fails until the first SETTINGS are acknowledged, and a later time slice then
+        // tries again.
         if self.windows.is_narrowing() && self.h2.set_initial_window_size(H2_WINDOW_BYTES).is_ok() {
             self.windows.narrow();
             let socket = self.socket.borrow();
-            socket.splitter.borrow_mut().window_updates.initial_window_bytes = self.windows.stream_bytes();
+            socket.splitter.borrow_mut().window_updates.initial_window_bytes =
+                self.windows.stream_bytes();
             self.h2.set_target_window_size(self.windows.connection_bytes());
             cx.waker().wake_by_ref();
         }
     }
 
-    /// Adjusts the flow-control windows to the connection's incomplete requests, and runs the stall detection.
+    /// Adjusts the flow-control windows to the connection's incomplete requests, and runs the stall
+    /// detection.
     fn update_flow_control<B: ServiceBackend>(
         &mut self,
         calls: &mut ConnectionCalls<B, StreamResponder>,
@@ -124,7 +137,8 @@ impl Http2Transport {
             self.narrow_streams(cx);
         }
 
-        let is_ping_acked = self.stall_detector.awaits_ping_ack() && self.keepalive.poll_ping_acked(cx);
+        let is_ping_acked =
+            self.stall_detector.awaits_ping_ack() && self.keepalive.poll_ping_acked(cx);
         if let Some(action) = self.stall_detector.update(&uploads, is_ping_acked, now) {
             match action {
                 StallAction::Ping => self.keepalive.ping(cx),
@@ -135,15 +149,18 @@ impl Http2Transport {
     }
 }
 
-/// Sends `100 Continue` if the request has `Expect: 100-continue`, as hyper does in HTTP/1.1. Flow control still limits how much of the body the client can send.
+/// Sends `100 Continue` if the request has `Expect: 100-continue`, as hyper does in HTTP/1.1. Flow
+/// control still limits how much of the body the client can send.
 fn send_continue(
     headers: &HeaderMap,
     respond: &mut server::SendResponse<Bytes>,
     cx: &mut Context<'_>,
 ) {
-    let expects_continue =
-        headers.get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-    // Check for a reset first, because `h2` would send the interim response even on a stream that was reset.
+    let expects_continue = headers
+        .get(EXPECT)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+    // Check for a reset first, because `h2` would send the interim response even on a stream that
+    // was reset.
     if expects_continue && respond.poll_reset(cx).is_pending() {
         let mut interim = Response::new(());
         *interim.status_mut() = StatusCode::CONTINUE;

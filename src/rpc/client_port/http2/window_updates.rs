@@ -1,6 +1,9 @@
-//! Writes the WINDOW_UPDATE frames of streams in place of `h2`, so that each stream can have its own flow-control window.
+//! Writes the WINDOW_UPDATE frames of streams in place of `h2`, so that each stream can have its
+//! own flow-control window.
 //!
-//! `h2` has one window size for all streams, and returns window only for bytes that have arrived. So it is configured with a stream window of [`H2_WINDOW_BYTES`], and its frames are corrected on their way to the socket:
+//! `h2` has one window size for all streams, and returns window only for bytes that have arrived.
+//! So it is configured with a stream window of [`H2_WINDOW_BYTES`], and its frames are corrected on
+//! their way to the socket:
 //!
 //! ```text
 //!  h2   SETTINGS ------------------- with the real initial window --> send buffer
@@ -9,7 +12,8 @@
 //!  our own WINDOW_UPDATE ----------- between two frames of h2 ------> send buffer
 //! ```
 //!
-//! The responses to DATA frames that are dropped before `h2` reads them are inserted in the same way.
+//! The responses to DATA frames that are dropped before `h2` reads them are inserted in the same
+//! way.
 
 use bytes::{BufMut, BytesMut};
 use h2::Reason;
@@ -19,24 +23,31 @@ use super::frames::{
     RST_STREAM, SETTINGS, WINDOW_UPDATE,
 };
 
-/// The stream window that `h2` assumes. It exceeds any connection window, so `h2` never enforces it.
+/// The stream window that `h2` assumes. It exceeds any connection window, so `h2` never enforces
+/// it.
 pub(super) const H2_WINDOW_BYTES: u32 = 1 << 30;
-/// The maximum number of frames held back until the client acknowledges the server's first SETTINGS. Beyond that, they are sent anyway, which bounds the queue.
+/// The maximum number of frames held back until the client acknowledges the server's first
+/// SETTINGS. Beyond that, they are sent anyway, which bounds the queue.
 const MAX_HELD_UPDATES: usize = 1024;
 /// The size of one entry of a SETTINGS frame, and the identifier of SETTINGS_INITIAL_WINDOW_SIZE.
 const SETTING_BYTES: usize = 6;
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 
-/// Queues the server's own WINDOW_UPDATE frames, and corrects the flow-control frames that `h2` writes.
+/// Queues the server's own WINDOW_UPDATE frames, and corrects the flow-control frames that `h2`
+/// writes.
 #[derive(Default)]
 pub(super) struct WindowUpdates {
-    /// The initial stream window to announce in the next SETTINGS frame, in place of the value of `h2`.
+    /// The initial stream window to announce in the next SETTINGS frame, in place of the value of
+    /// `h2`.
     pub(super) initial_window_bytes: u32,
-    /// The type, stream id and payload of each frame that waits to be written. The queue stays short, because reading from the socket pauses while the send buffer is full.
+    /// The type, stream id and payload of each frame that waits to be written. The queue stays
+    /// short, because reading from the socket pauses while the send buffer is full.
     queued: Vec<(u8, u32, u32)>,
-    /// True once the client has acknowledged the first SETTINGS. Until then, `h2` enforces the protocol's default window, and OkHttp would exceed that if it received a WINDOW_UPDATE.
+    /// True once the client has acknowledged the first SETTINGS. Until then, `h2` enforces the
+    /// protocol's default window, and OkHttp would exceed that if it received a WINDOW_UPDATE.
     is_acknowledged: bool,
-    /// The stream of the client's current frame, if that is a padded DATA frame whose next byte is the padding length.
+    /// The stream of the client's current frame, if that is a padded DATA frame whose next byte is
+    /// the padding length.
     padded_stream: Option<u32>,
     /// The header of the frame that `h2` is currently writing.
     head: FrameHead,
@@ -51,7 +62,9 @@ impl WindowUpdates {
         self.queued.push((WINDOW_UPDATE, stream, bytes));
     }
 
-    /// Responds to a DATA frame on a closed stream that was dropped before `h2` read it: resets the stream, and returns the frame's bytes to the connection window. `h2` never saw those bytes, so it would never return them.
+    /// Responds to a DATA frame on a closed stream that was dropped before `h2` read it: resets the
+    /// stream, and returns the frame's bytes to the connection window. `h2` never saw those bytes,
+    /// so it would never return them.
     pub(super) fn reject_data(&mut self, FrameHead { len, stream, .. }: FrameHead) {
         self.queued.push((RST_STREAM, stream, Reason::STREAM_CLOSED.into()));
         if len > 0 {
@@ -59,12 +72,14 @@ impl WindowUpdates {
         }
     }
 
-    /// Discards the queued WINDOW_UPDATE frames of a stream. nginx treats a frame after the end of a response as an error.
+    /// Discards the queued WINDOW_UPDATE frames of a stream. nginx treats a frame after the end of
+    /// a response as an error.
     pub(super) fn withdraw(&mut self, stream: u32) {
         self.queued.retain(|(kind, queued, _)| (*kind, *queued) != (WINDOW_UPDATE, stream));
     }
 
-    /// Inspects the next part of the client's frames, to detect the acknowledgement of SETTINGS and to return the window that padding uses.
+    /// Inspects the next part of the client's frames, to detect the acknowledgement of SETTINGS and
+    /// to return the window that padding uses.
     #[inline]
     pub(super) fn inspect(&mut self, part: &FramePart<'_>) {
         match *part {
@@ -73,7 +88,8 @@ impl WindowUpdates {
                 let is_padded = kind == DATA && flags & (PADDED | END_STREAM) == PADDED;
                 self.padded_stream = (is_padded && stream != 0).then_some(stream);
             }
-            // Padding and its length byte use up window, but the reader of the stream never sees or releases them. So return that window here.
+            // Padding and its length byte use up window, but the reader of the stream never sees or
+            // releases them. So return that window here.
             FramePart::Payload(payload) => {
                 if let Some(stream) = self.padded_stream.take() {
                     self.grant(stream, 1 + u32::from(payload[0]));
@@ -82,7 +98,8 @@ impl WindowUpdates {
         }
     }
 
-    /// Processes the next part of the frames that `h2` writes. Returns true if the part was dropped or rewritten here, and false if the caller must append it to the send buffer.
+    /// Processes the next part of the frames that `h2` writes. Returns true if the part was dropped
+    /// or rewritten here, and false if the caller must append it to the send buffer.
     #[inline]
     pub(super) fn intercept(&mut self, part: &FramePart<'_>, send_buffer: &mut BytesMut) -> bool {
         if let FramePart::Head(head) = *part {
@@ -100,7 +117,8 @@ impl WindowUpdates {
         }
     }
 
-    /// Appends the queued frames to the send buffer, unless they must still be held back. The buffer must end at a frame boundary.
+    /// Appends the queued frames to the send buffer, unless they must still be held back. The
+    /// buffer must end at a frame boundary.
     #[inline]
     pub(super) fn write(&mut self, send_buffer: &mut BytesMut) {
         if self.queued.is_empty() {
@@ -121,7 +139,8 @@ impl WindowUpdates {
         }
     }
 
-    /// Collects the payload of a SETTINGS frame from `h2`. Once it is complete, appends it to the send buffer with the real initial window size.
+    /// Collects the payload of a SETTINGS frame from `h2`. Once it is complete, appends it to the
+    /// send buffer with the real initial window size.
     fn rewrite_settings(&mut self, payload: &[u8], send_buffer: &mut BytesMut) {
         self.settings.extend_from_slice(payload);
         if self.settings.len() < self.head.len {
@@ -154,7 +173,8 @@ mod tests {
         frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes())
     }
 
-    /// Feeds frames of the client byte by byte, and returns the frames that the server may then send.
+    /// Feeds frames of the client byte by byte, and returns the frames that the server may then
+    /// send.
     fn receive(updates: &mut WindowUpdates, bytes: &[u8]) -> BytesMut {
         let mut frames = FrameParser::default();
         let mut send_buffer = BytesMut::new();

@@ -1,6 +1,8 @@
-//! Chooses the HTTP/2 flow-control windows, which limit how many bytes a client may send. This module has no I/O and no clock.
+//! Chooses the HTTP/2 flow-control windows, which limit how many bytes a client may send. This
+//! module has no I/O and no clock.
 //!
-//! A large request must be admitted by the request budget. While it waits, its bytes should stay in the client, so the server withholds window:
+//! A large request must be admitted by the request budget. While it waits, its bytes should stay in
+//! the client, so the server withholds window:
 //!
 //! | part | rule | without it |
 //! |---|---|---|
@@ -8,15 +10,27 @@
 //! | [`ConnectionWindows`] | Streams begin with a wide window of 65,535 bytes, which is narrowed at most once. | The waiting requests of a burst exceed the buffer budget, and are rejected. |
 //! | [`StallDetector`] | If waiting requests block admitted ones, no request waits until the burst is over. | A burst through a proxy deadlocks, or is very slow. |
 //!
-//! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member with a memory limit below 1.5 GiB narrows the stream windows to between 5 and 64 KiB. It does so at a connection's first gRPC call, or when the connection has several incomplete requests and its executor has over 100.
+//! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member
+//! with a memory limit below 1.5 GiB narrows the stream windows to between 5 and 64 KiB. It does so
+//! at a connection's first gRPC call, or when the connection has several incomplete requests and
+//! its executor has over 100.
 //!
-//! A member with little memory can still reject requests in a burst. With a limit of 128 MiB, that takes 100 connections of plain HTTP/2, several hundred new gRPC connections, or several pipelines that were idle.
+//! A member with little memory can still reject requests in a burst. With a limit of 128 MiB, that
+//! takes 100 connections of plain HTTP/2, several hundred new gRPC connections, or several
+//! pipelines that were idle.
 //!
-//! An HTTP/2 proxy buffers the requests that wait for admission. Once its buffer is full, all calls of its client stall, even lease renewals. The server detects such a stall after half a second. It then admits or rejects the requests of that connection at once, until 5 to 10 s have passed without several concurrent large uploads. These requests may borrow half of the free memory. The store's history does not count as free, so a member with a long history rejects more of them.
+//! An HTTP/2 proxy buffers the requests that wait for admission. Once its buffer is full, all calls
+//! of its client stall, even lease renewals. The server detects such a stall after half a second.
+//! It then admits or rejects the requests of that connection at once, until 5 to 10 s have passed
+//! without several concurrent large uploads. These requests may borrow half of the free memory. The
+//! store's history does not count as free, so a member with a long history rejects more of them.
 //!
-//! The server never widens a window through SETTINGS, because Java's HTTP client does not resume an upload after that. It narrows windows only where needed, because httpx fails an upload whose window becomes negative.
+//! The server never widens a window through SETTINGS, because Java's HTTP client does not resume an
+//! upload after that. It narrows windows only where needed, because httpx fails an upload whose
+//! window becomes negative.
 //!
-//! The windows alone do not bound memory, since a client may ignore them. Each byte that arrives is also charged to a budget, and a request that exceeds the budget is rejected (`body.rs`).
+//! The windows alone do not bound memory, since a client may ignore them. Each byte that arrives is
+//! also charged to a budget, and a request that exceeds the budget is rejected (`body.rs`).
 
 use std::time::{Duration, Instant};
 
@@ -26,18 +40,26 @@ use crate::service::ClientLimits;
 
 /// The initial size of every HTTP/2 flow-control window (RFC 9113, section 6.9.2).
 const DEFAULT_WINDOW_BYTES: u32 = 65_535;
-/// The largest increment of one WINDOW_UPDATE. Added to the window that a stream has left, it stays below the protocol's limit of 2^31 - 1.
+/// The largest increment of one WINDOW_UPDATE. Added to the window that a stream has left, it stays
+/// below the protocol's limit of 2^31 - 1.
 pub(super) const MAX_GRANT_BYTES: u32 = 1 << 30;
-/// The number of incomplete requests on an executor up to which connections without gRPC keep the default stream window. That many windows fit the smallest buffer budget, and httpx opens no more streams than that per connection.
+/// The number of incomplete requests on an executor up to which connections without gRPC keep the
+/// default stream window. That many windows fit the smallest buffer budget, and httpx opens no more
+/// streams than that per connection.
 const MAX_WIDE_REQUESTS: usize = 100;
-/// The time without progress of an admitted request after which the [`StallDetector`] sends its next ping.
+/// The time without progress of an admitted request after which the [`StallDetector`] sends its
+/// next ping.
 const PING_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of consecutive pings that must be acknowledged without any request data to confirm a stall. One is not enough, because a client that resumes after a pause acknowledges the ping before it sends its data.
+/// The number of consecutive pings that must be acknowledged without any request data to confirm a
+/// stall. One is not enough, because a client that resumes after a pause acknowledges the ping
+/// before it sends its data.
 const STALL_PINGS: u8 = 2;
-/// The number of ticks for which a detected stall is remembered. The first tick may come immediately, so two guarantee at least one full tick interval.
+/// The number of ticks for which a detected stall is remembered. The first tick may come
+/// immediately, so two guarantee at least one full tick interval.
 const STALL_MEMORY_TICKS: u8 = 2;
 
-/// Tracks the window granted to one stream by WINDOW_UPDATE frames, and decides when the next update is due.
+/// Tracks the window granted to one stream by WINDOW_UPDATE frames, and decides when the next
+/// update is due.
 pub(super) struct StreamWindow {
     /// The smallest increment worth a WINDOW_UPDATE: half of the narrow stream window.
     min_grant_bytes: u64,
@@ -45,13 +67,15 @@ pub(super) struct StreamWindow {
     granted_bytes: u64,
 }
 
-/// Chooses the initial window of a connection's streams, and the connection-level window. Streams start wide, with HTTP/2's default window, and may be narrowed once to the configured size.
+/// Chooses the initial window of a connection's streams, and the connection-level window. Streams
+/// start wide, with HTTP/2's default window, and may be narrowed once to the configured size.
 ///
 /// ```text
 ///   Wide ── a gRPC call, or a burst ──> Narrowing ── SETTINGS are queued ──> Narrow
 /// ```
 ///
-/// A burst would fill all wide stream windows before the server could react. So the connection window is opened fully only after the stream windows are narrow.
+/// A burst would fill all wide stream windows before the server could react. So the connection
+/// window is opened fully only after the stream windows are narrow.
 pub(super) struct ConnectionWindows {
     mode: WindowMode,
     /// The initial stream window after narrowing. See [`ClientLimits::stream_window_bytes`].
@@ -71,18 +95,28 @@ enum WindowMode {
     Narrow,
 }
 
-/// Detects that a connection's requests that wait for admission block its admitted requests, which happens behind a proxy.
+/// Detects that a connection's requests that wait for admission block its admitted requests, which
+/// happens behind a proxy.
 ///
-/// A proxy buffers the bytes for which this server gives it no window. They fill the proxy's own connection window towards its client, which then cannot send the admitted requests, or a lease renewal.
+/// A proxy buffers the bytes for which this server gives it no window. They fill the proxy's own
+/// connection window towards its client, which then cannot send the admitted requests, or a lease
+/// renewal.
 ///
-/// A paused client and a slow link also deliver no bytes of an admitted request. Pings distinguish the cases: a paused client does not acknowledge them, and a slow link delivers bytes of other requests before each acknowledgement.
+/// A paused client and a slow link also deliver no bytes of an admitted request. Pings distinguish
+/// the cases: a paused client does not acknowledge them, and a slow link delivers bytes of other
+/// requests before each acknowledgement.
 ///
-/// One waiting request can be enough, because HAProxy reads no frame of a client behind one that it cannot forward. So after a stall, no request of the connection waits, since each would cause another stall. That mode ends once a full tick has passed without a burst, because a proxy's connection lives for days, and a later burst may be small enough to wait.
+/// One waiting request can be enough, because HAProxy reads no frame of a client behind one that it
+/// cannot forward. So after a stall, no request of the connection waits, since each would cause
+/// another stall. That mode ends once a full tick has passed without a burst, because a proxy's
+/// connection lives for days, and a later burst may be small enough to wait.
 #[derive(Default)]
 pub(super) struct StallDetector {
-    /// The number of ticks without a burst after which a detected stall is forgotten. Zero if no stall is remembered.
+    /// The number of ticks without a burst after which a detected stall is forgotten. Zero if no
+    /// stall is remembered.
     stalled_ticks_left: u8,
-    /// The state of the current probe. `None` unless the connection has both waiting and admitted requests.
+    /// The state of the current probe. `None` unless the connection has both waiting and admitted
+    /// requests.
     probe: Option<StallProbe>,
     /// The number of consecutive pings during which no bytes of any large request arrived.
     quiet_ping_count: u8,
@@ -94,11 +128,13 @@ pub(super) struct StallDetector {
 enum StallProbe {
     /// The next ping is to be sent at this time.
     Due(Instant),
-    /// A ping is outstanding. `is_quiet` is true while no bytes of waiting requests have arrived since it was sent.
+    /// A ping is outstanding. `is_quiet` is true while no bytes of waiting requests have arrived
+    /// since it was sent.
     Sent { is_quiet: bool },
 }
 
-/// The action that a connection must take so that the [`StallDetector`] can detect or resolve a stall.
+/// The action that a connection must take so that the [`StallDetector`] can detect or resolve a
+/// stall.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StallAction {
     Ping,
@@ -107,13 +143,15 @@ pub(super) enum StallAction {
 }
 
 impl StreamWindow {
-    /// Records that the server has consumed `bytes`, and that the client may send `ahead_bytes` in addition to its initial window. Returns the increment of a WINDOW_UPDATE, if one is due.
+    /// Records that the server has consumed `bytes`, and that the client may send `ahead_bytes` in
+    /// addition to its initial window. Returns the increment of a WINDOW_UPDATE, if one is due.
     pub(super) fn release(&mut self, bytes: usize, ahead_bytes: usize) -> Option<u32> {
         self.released_bytes += bytes as u64;
         let ahead_bytes = ahead_bytes as u64;
         let due_bytes = (self.released_bytes + ahead_bytes).saturating_sub(self.granted_bytes);
 
-        // Postpone small updates. That cannot block the client: once it has used up its window, at least one narrow window plus `ahead_bytes` is due, which exceeds this threshold.
+        // Postpone small updates. That cannot block the client: once it has used up its window, at
+        // least one narrow window plus `ahead_bytes` is due, which exceeds this threshold.
         if due_bytes < self.min_grant_bytes + ahead_bytes / 4 {
             return None;
         }
@@ -155,7 +193,8 @@ impl ConnectionWindows {
         self.connection_bytes
     }
 
-    /// Returns the window state for a new stream. The first gRPC call starts the narrowing of the stream windows.
+    /// Returns the window state for a new stream. The first gRPC call starts the narrowing of the
+    /// stream windows.
     pub(super) fn open_stream(&mut self, is_grpc: bool) -> StreamWindow {
         // All gRPC libraries handle a reduced window correctly, and they send the largest bursts.
         if is_grpc && self.mode == WindowMode::Wide {
@@ -165,33 +204,39 @@ impl ConnectionWindows {
         StreamWindow { min_grant_bytes, released_bytes: 0, granted_bytes: 0 }
     }
 
-    /// Returns true if the initial stream window should be reduced. The caller then queues a SETTINGS frame, and calls [`ConnectionWindows::narrow`].
+    /// Returns true if the initial stream window should be reduced. The caller then queues a
+    /// SETTINGS frame, and calls [`ConnectionWindows::narrow`].
     pub(super) fn is_narrowing(&self) -> bool {
         self.mode == WindowMode::Narrowing
     }
 
-    /// Records that the SETTINGS frame with the reduced stream window is queued, and opens the connection window fully.
+    /// Records that the SETTINGS frame with the reduced stream window is queued, and opens the
+    /// connection window fully.
     pub(super) fn narrow(&mut self) {
         assert!(self.is_narrowing(), "the streams are narrowed at most once");
         self.mode = WindowMode::Narrow;
         self.connection_bytes = self.max_connection_bytes;
     }
 
-    /// Adapts the connection window to the incomplete requests, while the stream windows are still wide. Returns the new connection window if it has changed.
+    /// Adapts the connection window to the incomplete requests, while the stream windows are still
+    /// wide. Returns the new connection window if it has changed.
     pub(super) fn update(&mut self, uploads: &UploadStats) -> Option<u32> {
         if self.mode != WindowMode::Wide {
             return None;
         }
 
-        // Narrow the stream windows if the executor sees a burst, but not for a client that sends one request at a time, which cannot be its source.
+        // Narrow the stream windows if the executor sees a burst, but not for a client that sends
+        // one request at a time, which cannot be its source.
         if uploads.request_count > 1 && uploads.executor_request_count > MAX_WIDE_REQUESTS {
             self.mode = WindowMode::Narrowing;
             return None;
         }
 
-        // Allow one frame per request, because a request can ask for admission only after its first frame has arrived. Admitted requests get their remaining bytes too.
-        let wanted_bytes =
-            DEFAULT_WINDOW_BYTES as usize + uploads.request_count * MAX_PAYLOAD_BYTES + uploads.missing_bytes;
+        // Allow one frame per request, because a request can ask for admission only after its first
+        // frame has arrived. Admitted requests get their remaining bytes too.
+        let wanted_bytes = DEFAULT_WINDOW_BYTES as usize
+            + uploads.request_count * MAX_PAYLOAD_BYTES
+            + uploads.missing_bytes;
         let bytes = wanted_bytes.min(self.max_connection_bytes as usize) as u32;
         let old_bytes = std::mem::replace(&mut self.connection_bytes, bytes);
         (bytes != old_bytes).then_some(bytes)
@@ -199,7 +244,8 @@ impl ConnectionWindows {
 }
 
 impl StallDetector {
-    /// Returns true if a ping is outstanding, so that the caller must pass its state to [`StallDetector::update`].
+    /// Returns true if a ping is outstanding, so that the caller must pass its state to
+    /// [`StallDetector::update`].
     pub(super) fn awaits_ping_ack(&self) -> bool {
         matches!(self.probe, Some(StallProbe::Sent { .. }))
     }
@@ -216,7 +262,8 @@ impl StallDetector {
         self.stalled_ticks_left = self.stalled_ticks_left.saturating_sub(1);
     }
 
-    /// Advances the detection at the end of a time slice, and returns the action to take, if any. `is_ping_acked` is true if the last ping has been acknowledged.
+    /// Advances the detection at the end of a time slice, and returns the action to take, if any.
+    /// `is_ping_acked` is true if the last ping has been acknowledged.
     pub(super) fn update(
         &mut self,
         uploads: &UploadStats,
@@ -224,7 +271,8 @@ impl StallDetector {
         now: Instant,
     ) -> Option<StallAction> {
         if self.stalled_ticks_left > 0 {
-            // Remember the stall for as long as the burst lasts. A steady load that just fits the budget counts as a burst, because its next request may have to wait.
+            // Remember the stall for as long as the burst lasts. A steady load that just fits the
+            // budget counts as a burst, because its next request may have to wait.
             let is_blocked = uploads.blocked_request_count > 0;
             if is_blocked || uploads.request_count > 1 && uploads.missing_bytes > 0 {
                 self.stalled_ticks_left = STALL_MEMORY_TICKS;
@@ -247,11 +295,15 @@ impl StallDetector {
             }
         };
 
-        // Bytes of waiting requests count as progress only while a ping is outstanding. A stalled proxy keeps forwarding new requests from its other clients, and those must not hide the stall.
+        // Bytes of waiting requests count as progress only while a ping is outstanding. A stalled
+        // proxy keeps forwarding new requests from its other clients, and those must not hide the
+        // stall.
         let has_arrivals = uploads.waiting_bytes > last_uploads.waiting_bytes;
         let (probe, action) = match probe {
             StallProbe::Due(due) if now < due => (Some(probe), None),
-            StallProbe::Due(_) => (Some(StallProbe::Sent { is_quiet: true }), Some(StallAction::Ping)),
+            StallProbe::Due(_) => {
+                (Some(StallProbe::Sent { is_quiet: true }), Some(StallAction::Ping))
+            }
             StallProbe::Sent { is_quiet } => {
                 let is_quiet = is_quiet && !has_arrivals;
                 match is_ping_acked {
@@ -264,7 +316,8 @@ impl StallDetector {
         action
     }
 
-    /// Counts an acknowledged ping. Returns the next probe, or the action that resolves the stall once enough pings were quiet.
+    /// Counts an acknowledged ping. Returns the next probe, or the action that resolves the stall
+    /// once enough pings were quiet.
     fn on_ping_ack(
         &mut self,
         is_quiet: bool,
@@ -300,7 +353,8 @@ mod tests {
         ConnectionWindows::new(&ClientLimits::new(128 * MIB, 1))
     }
 
-    /// Updates a stall detector every 10 ms for up to a minute, and returns the time at which it reports a stall. `ack_ms` maps the time of a ping to the time of its acknowledgement.
+    /// Updates a stall detector every 10 ms for up to a minute, and returns the time at which it
+    /// reports a stall. `ack_ms` maps the time of a ping to the time of its acknowledgement.
     fn stall_ms(
         uploads: impl Fn(usize) -> UploadStats,
         ack_ms: fn(usize) -> usize,
@@ -342,7 +396,11 @@ mod tests {
         {
             let mut plain = small_server();
             plain.open_stream(false);
-            plain.update(&UploadStats { request_count: requests, executor_request_count: executor_requests, ..UploadStats::default() });
+            plain.update(&UploadStats {
+                request_count: requests,
+                executor_request_count: executor_requests,
+                ..UploadStats::default()
+            });
             assert_eq!(plain.is_narrowing(), narrows, "{requests} of {executor_requests}");
         }
     }
@@ -399,10 +457,14 @@ mod tests {
                 now += PING_INTERVAL;
             }
             for _ in 0..ticks {
-                assert_eq!(stall.update(&load, true, now).is_some(), load.blocked_request_count > 0);
+                assert_eq!(
+                    stall.update(&load, true, now).is_some(),
+                    load.blocked_request_count > 0
+                );
                 stall.tick();
             }
-            let ends_waits = stall.update(&MIXED, true, now) == Some(StallAction::AdmitOrRejectWaiting);
+            let ends_waits =
+                stall.update(&MIXED, true, now) == Some(StallAction::AdmitOrRejectWaiting);
             assert_eq!(ends_waits, is_remembered, "{ticks} ticks of {load:?}");
         }
     }

@@ -8,14 +8,17 @@ use prost_reflect::{DeserializeOptions, DynamicMessage, Kind};
 use serde_json::Value;
 
 use super::schema::describe;
-use crate::service::{Error, Method, CallShape, TxnLimits};
+use crate::service::{CallShape, Error, Method, TxnLimits};
 
-/// The maximum number of JSON values in a message, per operation that a transaction may have. The limit is needed because a parsed value takes far more memory than its text.
+/// The maximum number of JSON values in a message, per operation that a transaction may have. The
+/// limit is needed because a parsed value takes far more memory than its text.
 const VALUES_PER_OPERATION: usize = 32;
-/// The cost of translating a JSON message, as (cost per byte, fixed cost per message). The unit is the time to decompress one byte of gzip.
+/// The cost of translating a JSON message, as (cost per byte, fixed cost per message). The unit is
+/// the time to decompress one byte of gzip.
 const TRANSLATION_COST: (usize, usize) = (4, 4 << 10);
 
-/// The request decoder for JSON. [`RequestDecoder`](crate::rpc::client::codec::RequestDecoder) documents the methods.
+/// The request decoder for JSON. [`RequestDecoder`](crate::rpc::client::codec::RequestDecoder)
+/// documents the methods.
 pub(in crate::rpc::client_port) struct JsonDecoder {
     method: Method,
     limits: TxnLimits,
@@ -28,7 +31,8 @@ pub(in crate::rpc::client_port) struct JsonDecoder {
     scanner: ObjectScanner,
 }
 
-/// Finds the end of a JSON object incrementally, so that each byte is scanned only once however the input is split.
+/// Finds the end of a JSON object incrementally, so that each byte is scanned only once however the
+/// input is split.
 #[derive(Default)]
 struct ObjectScanner {
     scanned_bytes: usize,
@@ -58,7 +62,8 @@ impl JsonDecoder {
         });
     }
 
-    /// Returns true if the next message is complete, and translates it. As in etcd, a call that takes one request ignores any bytes after it, and treats an empty body as an empty message.
+    /// Returns true if the next message is complete, and translates it. As in etcd, a call that
+    /// takes one request ignores any bytes after it, and treats an empty body as an empty message.
     pub(in crate::rpc::client_port) fn is_complete(
         &mut self,
         has_ended: bool,
@@ -112,7 +117,8 @@ impl JsonDecoder {
     }
 
     pub(in crate::rpc::client_port) fn missing_bytes(&self) -> usize {
-        // The size of a message within a stream is unknown, and a complete message has no missing bytes.
+        // The size of a message within a stream is unknown, and a complete message has no missing
+        // bytes.
         if self.method.row().shape == CallShape::Duplex || self.message.is_some() {
             return 0;
         }
@@ -127,7 +133,8 @@ impl JsonDecoder {
         self.buffer.len() + self.message.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Returns the maximum size of a message as JSON: 1.5 times the protobuf limit, since base64 alone adds a third.
+    /// Returns the maximum size of a message as JSON: 1.5 times the protobuf limit, since base64
+    /// alone adds a third.
     fn max_json_bytes(&self) -> usize {
         self.limits.message_bytes() / 2 * 3
     }
@@ -148,7 +155,8 @@ fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
     let text = &mut serde_json::Deserializer::from_slice(json);
     let mut message = DynamicMessage::deserialize_with_options(request.clone(), text, &options);
 
-    // Parsing may have failed on line breaks in base64, so retry without them. In JSON, a line break within a string needs a backslash.
+    // Parsing may have failed on line breaks in base64, so retry without them. In JSON, a line
+    // break within a string needs a backslash.
     if message.is_err()
         && json.contains(&b'\\')
         && let Ok(mut value) = serde_json::from_slice(json)
@@ -159,11 +167,16 @@ fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
     Ok(message.map_err(|error| Error::MalformedMessage(error.to_string()))?.encode_to_vec().into())
 }
 
-/// Removes line breaks from all base64 fields in `value`. MIME encoders and the `base64` program write them, and Go's decoder, which etcd uses, ignores them.
+/// Removes line breaks from all base64 fields in `value`. MIME encoders and the `base64` program
+/// write them, and Go's decoder, which etcd uses, ignores them.
 fn strip_base64_line_breaks(value: &mut Value, kind: &Kind) {
     match (value, kind) {
-        (Value::String(text), Kind::Bytes) => text.retain(|character| !matches!(character, '\r' | '\n')),
-        (Value::Array(items), _) => items.iter_mut().for_each(|item| strip_base64_line_breaks(item, kind)),
+        (Value::String(text), Kind::Bytes) => {
+            text.retain(|character| !matches!(character, '\r' | '\n'))
+        }
+        (Value::Array(items), _) => {
+            items.iter_mut().for_each(|item| strip_base64_line_breaks(item, kind))
+        }
         (Value::Object(fields), Kind::Message(message)) => {
             for (name, value) in fields {
                 let field =

@@ -1,8 +1,14 @@
 //! Converts protobuf-encoded responses to JSON, a bounded amount at a time.
 //!
-//! The serializer of `prost-reflect` needs a whole message in memory, and a range can be as large as the store. So this encoder walks the encoded bytes, guided by the descriptors. It relies on how the service encodes: default values are omitted, the elements of a repeated field are adjacent, and a large response is divided into parts only between two fields.
+//! The serializer of `prost-reflect` needs a whole message in memory, and a range can be as large
+//! as the store. So this encoder walks the encoded bytes, guided by the descriptors. It relies on
+//! how the service encodes: default values are omitted, the elements of a repeated field are
+//! adjacent, and a large response is divided into parts only between two fields.
 //!
-//! Each message of a stream is sent as one HTTP chunk, because some clients, such as etcd3gw, decode chunk by chunk. The service holds the budget for all parts of the message meanwhile. Only a revision that exceeds the event budget takes several chunks, which logs a warning. A failure in the middle of a message closes the HTTP/1 connection, or resets the HTTP/2 stream.
+//! Each message of a stream is sent as one HTTP chunk, because some clients, such as etcd3gw,
+//! decode chunk by chunk. The service holds the budget for all parts of the message meanwhile. Only
+//! a revision that exceeds the event budget takes several chunks, which logs a warning. A failure
+//! in the middle of a message closes the HTTP/1 connection, or resets the HTTP/2 stream.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -20,17 +26,21 @@ use super::schema::describe;
 use crate::service::{EncodeResponse, Method};
 
 /// The base64 engine, which uses the SIMD instructions that this processor supports.
-pub(in crate::rpc::client_port) static BASE64: LazyLock<Simd> = LazyLock::new(|| Simd::standard(PAD));
+pub(in crate::rpc::client_port) static BASE64: LazyLock<Simd> =
+    LazyLock::new(|| Simd::standard(PAD));
 
-/// The target size of an output chunk, for messages that may take several chunks. A chunk ends only between the elements of a list.
+/// The target size of an output chunk, for messages that may take several chunks. A chunk ends only
+/// between the elements of a list.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The response encoder for JSON.
 pub(in crate::rpc::client_port) struct JsonEncoder {
     message: MessageDescriptor,
-    /// True for a streaming response, in which each message is one line of the form `{"result": ...}`.
+    /// True for a streaming response, in which each message is one line of the form
+    /// `{"result": ...}`.
     pub(in crate::rpc::client_port) is_stream: bool,
-    /// The size above which a message of a stream is split into several chunks, although some clients expect one chunk per message.
+    /// The size above which a message of a stream is split into several chunks, although some
+    /// clients expect one chunk per message.
     max_unsplit_bytes: usize,
     /// True if a chunk has ended in the middle of the current message.
     pub(in crate::rpc::client_port) is_split: bool,
@@ -53,7 +63,10 @@ struct OpenObject {
 }
 
 impl JsonEncoder {
-    pub(in crate::rpc::client_port) fn new(method: Method, max_unsplit_bytes: usize) -> JsonEncoder {
+    pub(in crate::rpc::client_port) fn new(
+        method: Method,
+        max_unsplit_bytes: usize,
+    ) -> JsonEncoder {
         let method = describe(method);
         JsonEncoder {
             message: method.output(),
@@ -67,7 +80,8 @@ impl JsonEncoder {
         }
     }
 
-    /// Adds the next part of a response. Call it only when the encoder [is empty](JsonEncoder::is_empty).
+    /// Adds the next part of a response. Call it only when the encoder [is
+    /// empty](JsonEncoder::is_empty).
     pub(in crate::rpc::client_port) fn push(&mut self, part: impl EncodeResponse) {
         self.input = BytesMut::with_capacity(size_of::<u64>() + part.len_bytes());
         part.put(&mut self.input, |out, len| out.put_u64(len as u64));
@@ -78,7 +92,8 @@ impl JsonEncoder {
         self.input.is_empty()
     }
 
-    /// Converts input and appends the finished chunks to `chunks`, until the input is used up or about [`CHUNK_BYTES`] were appended.
+    /// Converts input and appends the finished chunks to `chunks`, until the input is used up or
+    /// about [`CHUNK_BYTES`] were appended.
     pub(in crate::rpc::client_port) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
         let mut text = std::mem::take(&mut self.text);
         let mut filled_bytes = 0;
@@ -106,7 +121,8 @@ impl JsonEncoder {
         }
     }
 
-    /// Returns true if the current chunk, which has `len_bytes` so far, should end at this position. A small message is never split.
+    /// Returns true if the current chunk, which has `len_bytes` so far, should end at this
+    /// position. A small message is never split.
     fn ends_chunk(&self, len_bytes: usize) -> bool {
         let Some(object) = self.open_objects.last() else { return true };
         if !self.is_stream || self.is_split {
@@ -124,7 +140,11 @@ impl JsonEncoder {
 
     fn begin_object(&mut self, message: MessageDescriptor, len: u64, out: &mut String) {
         out.push('{');
-        self.open_objects.push(OpenObject { message, end: self.position() + len, last_field: None });
+        self.open_objects.push(OpenObject {
+            message,
+            end: self.position() + len,
+            last_field: None,
+        });
     }
 
     /// Closes every open object whose encoding ends at the current position.
@@ -138,7 +158,8 @@ impl JsonEncoder {
         }
     }
 
-    /// Converts the next field of the innermost open message. For a nested message, only opens its object.
+    /// Converts the next field of the innermost open message. For a nested message, only opens its
+    /// object.
     fn put_field(&mut self, out: &mut String) {
         let key = decode_varint(&mut self.input).expect("it is valid");
         // The field's value, or the length of its bytes if it is length-delimited.
@@ -179,7 +200,8 @@ impl JsonEncoder {
 }
 
 impl OpenObject {
-    /// Appends the JSON that precedes a value of field `number`: a separator, and the field's name unless the value continues a list. Returns the field's type.
+    /// Appends the JSON that precedes a value of field `number`: a separator, and the field's name
+    /// unless the value continues a list. Returns the field's type.
     fn put_name(&mut self, number: u32, out: &mut String) -> Kind {
         match &self.last_field {
             Some(list) if list.number() == number => {
@@ -244,8 +266,9 @@ mod tests {
     fn every_response_has_the_json_of_the_library() {
         let mut prng = Prng::new(1);
         let options = SerializeOptions::new().use_proto_field_name(true);
-        let has_json =
-            |method: &&Method| method.row().api == ApiFamily::Etcd || !method.http_paths().is_empty();
+        let has_json = |method: &&Method| {
+            method.row().api == ApiFamily::Etcd || !method.http_paths().is_empty()
+        };
         for method in Method::VARIANTS.iter().filter(has_json) {
             let descriptor = describe(*method).output();
             let mut encoder = JsonEncoder { is_stream: false, ..JsonEncoder::new(*method, 0) };

@@ -12,7 +12,10 @@ pub(in crate::rpc::client_port) fn failure(code: GrpcCode, message: &str) -> Res
 }
 
 /// Returns the response of a stream that has failed before its first message.
-pub(in crate::rpc::client_port) fn stream_failure(code: GrpcCode, message: &str) -> Response<Bytes> {
+pub(in crate::rpc::client_port) fn stream_failure(
+    code: GrpcCode,
+    message: &str,
+) -> Response<Bytes> {
     reply::head(reply::http_status(code), JSON, None).map(|()| error_line(code, message))
 }
 

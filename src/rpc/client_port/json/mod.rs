@@ -1,4 +1,5 @@
-//! The codec of etcd's JSON gateway. It translates between JSON and protobuf with the protobuf descriptors that are embedded in the binary.
+//! The codec of etcd's JSON gateway. It translates between JSON and protobuf with the protobuf
+//! descriptors that are embedded in the binary.
 
 mod decoder;
 mod encoder;

@@ -1,4 +1,5 @@
-//! Looks up the request and response types of a method in the protobuf descriptors that are embedded in the binary.
+//! Looks up the request and response types of a method in the protobuf descriptors that are
+//! embedded in the binary.
 
 use std::sync::LazyLock;
 

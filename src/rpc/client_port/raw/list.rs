@@ -1,6 +1,8 @@
-//! Writes one page of a key listing as JSON. Each item has the same form as a line of `mokv export`.
+//! Writes one page of a key listing as JSON. Each item has the same form as a line of
+//! `mokv export`.
 //!
-//! JSON escaping can expand one byte of a value to six, and no budget covers that text. So it is produced in chunks, only as fast as the client reads.
+//! JSON escaping can expand one byte of a value to six, and no budget covers that text. So it is
+//! produced in chunks, only as fast as the client reads.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -8,13 +10,15 @@ use bytes::Bytes;
 use crate::rpc::client_port::json::BASE64;
 use crate::service::KeyPage;
 
-/// The size at which an output chunk ends, and the maximum number of value bytes encoded in one step. It is a multiple of 3, so that base64 adds padding only at the end of a value.
+/// The size at which an output chunk ends, and the maximum number of value bytes encoded in one
+/// step. It is a multiple of 3, so that base64 adds padding only at the end of a value.
 const CHUNK_BYTES: usize = 12 << 10;
 
 pub(super) struct ListWriter {
     list: KeyPage,
     text: String,
-    /// The separator to write before the next item: empty before the first item, and a comma afterwards.
+    /// The separator to write before the next item: empty before the first item, and a comma
+    /// afterwards.
     separator: &'static str,
     value: Option<OpenValue>,
 }

@@ -1,4 +1,5 @@
-//! The codec of `/kv/KEY`, where the HTTP body is the raw value, and the URL and headers carry everything else. [`KeyCall`] maps such a request to a method of the service.
+//! The codec of `/kv/KEY`, where the HTTP body is the raw value, and the URL and headers carry
+//! everything else. [`KeyCall`] maps such a request to a method of the service.
 
 mod list;
 
@@ -16,16 +17,19 @@ use serde_json::json;
 
 use super::reply;
 use crate::service::{
-    self, ApiFamily, GrpcCode, Error, KeyCall, KeyResult, KeyVerb, WriteOutcome, ErrorStatus, TxnLimits,
+    self, ApiFamily, Error, ErrorStatus, GrpcCode, KeyCall, KeyResult, KeyVerb, TxnLimits,
+    WriteOutcome,
 };
 use list::ListWriter;
 
 pub(super) const PREFIX: &str = "/kv/";
 const BINARY: &str = "application/octet-stream";
-/// The content type of a value that is valid UTF-8. Without a charset, Python's `requests` guesses one, and garbles short texts. No browser renders this type.
+/// The content type of a value that is valid UTF-8. Without a charset, Python's `requests` guesses
+/// one, and garbles short texts. No browser renders this type.
 const TEXT: &str = "application/octet-stream; charset=utf-8";
 
-/// The request decoder for `/kv/KEY`. [`RequestDecoder`](super::codec::RequestDecoder) documents the methods.
+/// The request decoder for `/kv/KEY`. [`RequestDecoder`](super::codec::RequestDecoder) documents
+/// the methods.
 pub(super) struct RawDecoder {
     call: Rc<KeyCall>,
     limits: TxnLimits,
@@ -43,7 +47,8 @@ pub(super) struct RawEncoder {
     list: Option<ListWriter>,
 }
 
-/// Parses a request whose path is `/kv/` followed by `path`. Returns `None` if the HTTP method is not supported.
+/// Parses a request whose path is `/kv/` followed by `path`. Returns `None` if the HTTP method is
+/// not supported.
 pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> {
     let verb = match head.method {
         Verb::GET => KeyVerb::Get,
@@ -61,7 +66,8 @@ pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> 
 
     let is_encoded =
         field(CONTENT_ENCODING).is_some_and(|encoding| !encoding.eq_ignore_ascii_case(b"identity"));
-    // Reject these headers, because ignoring them would store a different value than the client intended.
+    // Reject these headers, because ignoring them would store a different value than the client
+    // intended.
     if verb == KeyVerb::Put && (is_encoded || head.headers.contains_key(CONTENT_RANGE)) {
         let message =
             "Content-Encoding and Content-Range are not supported; send the whole value as it is";
@@ -71,12 +77,14 @@ pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> 
     let query = head.uri.query();
     let if_match = field(IF_MATCH);
     let if_none_match = field(IF_NONE_MATCH);
-    KeyCall::parse(verb, path.as_bytes(), query, if_match.as_deref(), if_none_match.as_deref()).map(Some)
+    KeyCall::parse(verb, path.as_bytes(), query, if_match.as_deref(), if_none_match.as_deref())
+        .map(Some)
 }
 
 impl RawDecoder {
     pub(super) fn new(call: Rc<KeyCall>, limits: TxnLimits, headers: &HeaderMap) -> RawDecoder {
-        let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let content_length =
+            headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         RawDecoder { call, limits, content_length, value: BytesMut::new() }
     }
 
@@ -84,7 +92,8 @@ impl RawDecoder {
         self.value.extend_from_slice(data);
     }
 
-    /// Returns true once the body has ended. Rejects an oversized `Content-Length` before the body is read, and so before HTTP/1.1 sends `100 Continue`.
+    /// Returns true once the body has ended. Rejects an oversized `Content-Length` before the body
+    /// is read, and so before HTTP/1.1 sends `100 Continue`.
     pub(super) fn is_complete(&mut self, has_ended: bool) -> Result<bool, Error> {
         let bytes = self.value.len().max(self.content_length.unwrap_or(0));
         if bytes > self.limits.bytes {
@@ -165,7 +174,8 @@ impl RawEncoder {
     }
 }
 
-/// Converts a result to an HTTP response. For a list, the body is left empty, because it is written in chunks later.
+/// Converts a result to an HTTP response. For a list, the body is left empty, because it is written
+/// in chunks later.
 fn respond(result: &KeyResult) -> Response<Bytes> {
     let empty = |status| reply::head(status, BINARY, None).map(|()| Bytes::new());
     let (mut response, revision) = match result {
@@ -178,17 +188,25 @@ fn respond(result: &KeyResult) -> Response<Bytes> {
         KeyResult::Written(at) => (empty(StatusCode::NO_CONTENT), at),
         KeyResult::NotFound => return failure(&Error::KeyNotFound.status(ApiFamily::Native)),
         KeyResult::List(_) => {
-            return mark_private(reply::head(StatusCode::OK, reply::JSON, None).map(|()| Bytes::new()));
+            return mark_private(
+                reply::head(StatusCode::OK, reply::JSON, None).map(|()| Bytes::new()),
+            );
         }
         KeyResult::NotLeased => {
             let message = "the key has no time to live; put it again with ttl";
             return rejection(StatusCode::NOT_FOUND, GrpcCode::NotFound, message);
         }
-        KeyResult::Deleted | KeyResult::Renewed => return mark_private(empty(StatusCode::NO_CONTENT)),
+        KeyResult::Deleted | KeyResult::Renewed => {
+            return mark_private(empty(StatusCode::NO_CONTENT));
+        }
         KeyResult::PreconditionFailed => {
             let message =
                 "the key fails If-Match or If-None-Match; nothing was done. Read it again";
-            return rejection(StatusCode::PRECONDITION_FAILED, GrpcCode::FailedPrecondition, message);
+            return rejection(
+                StatusCode::PRECONDITION_FAILED,
+                GrpcCode::FailedPrecondition,
+                message,
+            );
         }
     };
 
@@ -231,19 +249,26 @@ pub(super) fn method_not_allowed() -> Response<Bytes> {
     response
 }
 
-fn error(status: StatusCode, code: GrpcCode, message: &str, outcome: WriteOutcome) -> Response<Bytes> {
+fn error(
+    status: StatusCode,
+    code: GrpcCode,
+    message: &str,
+    outcome: WriteOutcome,
+) -> Response<Bytes> {
     let message = reply::truncated(message);
     let outcome = <&str>::from(outcome);
     let body = json!({ "code": code as u8, "message": message, "outcome": outcome });
     let mut response = reply::with_body(status, reply::JSON, format!("{body}\n"));
     if status == StatusCode::UNAUTHORIZED {
-        // Do not offer `Basic`: a browser would prompt for the password, and then send it on behalf of any page.
+        // Do not offer `Basic`: a browser would prompt for the password, and then send it on behalf
+        // of any page.
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     mark_private(response)
 }
 
-/// Adds the headers that keep a response out of caches and away from pages of other origins. Errors need them too, because even an error reveals whether a key exists.
+/// Adds the headers that keep a response out of caches and away from pages of other origins. Errors
+/// need them too, because even an error reveals whether a key exists.
 fn mark_private(mut response: Response<Bytes>) -> Response<Bytes> {
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -1,6 +1,10 @@
-//! Schedules the connections of one executor so that each client address gets a fair share of its time.
+//! Schedules the connections of one executor so that each client address gets a fair share of its
+//! time.
 //!
-//! An executor runs its tasks in the order in which they were woken. A call needs two time slices of its connection, one for the request and one for the response, so it would wait twice behind all connections of a busy client. Woken connections therefore wait in a [`FairQueue`], and only the next few are released to the executor's run queue:
+//! An executor runs its tasks in the order in which they were woken. A call needs two time slices
+//! of its connection, one for the request and one for the response, so it would wait twice behind
+//! all connections of a busy client. Woken connections therefore wait in a [`FairQueue`], and only
+//! the next few are released to the executor's run queue:
 //!
 //! ```text
 //!   socket, timer, service ── wake ──> FairQueue ── release ──> run queue ──> time slice
@@ -8,9 +12,13 @@
 //!                                          +──── each slice releases the next ────+
 //! ```
 //!
-//! The short run queue also benefits the executor's other tasks, such as the acceptor and the messages between executors. A time slice is one poll of a connection's task, so handshakes are scheduled in the same way.
+//! The short run queue also benefits the executor's other tasks, such as the acceptor and the
+//! messages between executors. A time slice is one poll of a connection's task, so handshakes are
+//! scheduled in the same way.
 //!
-//! This fairness does not extend to the Raft log: a write still waits behind the writes in the leader's window (`replica/flow/window.rs`). A smaller window would shorten that wait, but would cost bulk writers throughput, most of all on slow disks.
+//! This fairness does not extend to the Raft log: a write still waits behind the writes in the
+//! leader's window (`replica/flow/window.rs`). A smaller window would shorten that wait, but would
+//! cost bulk writers throughput, most of all on slow disks.
 
 mod queue;
 
@@ -26,11 +34,13 @@ use crate::runtime;
 use queue::FairQueue;
 pub(super) use queue::QUANTUM;
 
-/// Decides when each connection of one executor runs. The queue has a lock because any thread may use a waker.
+/// Decides when each connection of one executor runs. The queue has a lock because any thread may
+/// use a waker.
 #[derive(Default)]
 pub(super) struct ConnectionScheduler(Mutex<FairQueue<Waker>>);
 
-/// A waker that puts its connection in the fair queue. After the connection has ended, its key may be reused, and a late wake then causes a harmless extra poll of another connection.
+/// A waker that puts its connection in the fair queue. After the connection has ended, its key may
+/// be reused, and a late wake then causes a harmless extra poll of another connection.
 struct SchedulerWaker {
     scheduler: Arc<ConnectionScheduler>,
     key: usize,
@@ -43,9 +53,11 @@ struct QueueGuard<'a> {
 }
 
 impl ConnectionScheduler {
-    /// Runs `connection` to completion, polling it only when the fair queue schedules it. `origin` is the client address whose share it uses.
+    /// Runs `connection` to completion, polling it only when the fair queue schedules it. `origin`
+    /// is the client address whose share it uses.
     ///
-    /// `task` must wake the calling task. Only the scheduler and an eviction use it, and such a wake polls the connection without waiting in the fair queue.
+    /// `task` must wake the calling task. Only the scheduler and an eviction use it, and such a
+    /// wake polls the connection without waiting in the fair queue.
     pub(super) async fn run<T>(
         self: &Arc<ConnectionScheduler>,
         origin: IpAddr,
@@ -53,7 +65,8 @@ impl ConnectionScheduler {
         mut connection: Pin<&mut impl Future<Output = T>>,
     ) -> T {
         let guard = QueueGuard { scheduler: self, key: self.queue().insert(origin, task) };
-        let waker = Waker::from(Arc::new(SchedulerWaker { scheduler: Arc::clone(self), key: guard.key }));
+        let waker =
+            Waker::from(Arc::new(SchedulerWaker { scheduler: Arc::clone(self), key: guard.key }));
 
         let mut is_new = true;
         poll_fn(|_| {
@@ -73,7 +86,8 @@ impl ConnectionScheduler {
 }
 
 impl QueueGuard<'_> {
-    /// Polls the connection once and records how long that took. Returns `Pending` without polling if the queue lets other connections go first.
+    /// Polls the connection once and records how long that took. Returns `Pending` without polling
+    /// if the queue lets other connections go first.
     fn run_time_slice<T>(&self, poll_connection: impl FnOnce() -> Poll<T>) -> Poll<T> {
         let mut queue = self.scheduler.queue();
         if !queue.begin_time_slice(self.key, Waker::wake_by_ref) {
@@ -82,7 +96,9 @@ impl QueueGuard<'_> {
         let is_contended = queue.is_contended();
         drop(queue);
 
-        // If other connections are waiting, they will keep the executor busy, so submit the pending disk writes now instead of leaving the disk idle. With a single client, submitting later is better, because the batches get larger.
+        // If other connections are waiting, they will keep the executor busy, so submit the pending
+        // disk writes now instead of leaving the disk idle. With a single client, submitting later
+        // is better, because the batches get larger.
         if is_contended {
             runtime::submit_writes();
         }

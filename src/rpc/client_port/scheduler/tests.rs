@@ -1,4 +1,5 @@
-//! Tests the order of the fair queue on a model of an executor, and the connection scheduler on both runtime back ends.
+//! Tests the order of the fair queue on a model of an executor, and the connection scheduler on
+//! both runtime back ends.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -19,7 +20,8 @@ const SHORT: Duration = MIN_SLICE;
 const LONG: Duration = QUANTUM;
 const QUIET: u32 = u32::MAX;
 
-/// A model of an executor, which runs the released time slices in order. Connections are identified by their index in `connections`.
+/// A model of an executor, which runs the released time slices in order. Connections are identified
+/// by their index in `connections`.
 #[derive(Default)]
 struct ModelExecutor {
     queue: FairQueue<usize>,
@@ -42,7 +44,8 @@ fn address(client: u32) -> IpAddr {
 }
 
 impl ModelExecutor {
-    /// Adds an idle connection, and trains the queue to expect time slices of the given duration from it.
+    /// Adds an idle connection, and trains the queue to expect time slices of the given duration
+    /// from it.
     fn connect(&mut self, client: u32, slice: Duration) -> usize {
         let key = self.queue.insert(address(client), self.connections.len());
         (0..40).for_each(|_| self.queue.end_time_slice(key, slice));
@@ -82,7 +85,8 @@ impl ModelExecutor {
         Some(connection)
     }
 
-    /// Repeatedly wakes the connections of a quiet client. Returns the longest time that it took until all of them had run.
+    /// Repeatedly wakes the connections of a quiet client. Returns the longest time that it took
+    /// until all of them had run.
     fn longest_wait(&mut self, connections: usize) -> Duration {
         let quiet = Vec::from_iter((0..connections).map(|_| self.connect(QUIET, SHORT)));
         let wait = |pause: usize| {
@@ -95,7 +99,8 @@ impl ModelExecutor {
         (0..40).map(wait).max().unwrap()
     }
 
-    /// Runs the model for ten seconds, and returns the percentage of that time that each of the first `CLIENTS` clients got.
+    /// Runs the model for ten seconds, and returns the percentage of that time that each of the
+    /// first `CLIENTS` clients got.
     fn shares<const CLIENTS: usize>(&mut self) -> [u32; CLIENTS] {
         let mut used = [Duration::ZERO; CLIENTS];
         while self.now < Duration::from_secs(10) {
@@ -152,7 +157,8 @@ fn among_a_thousand_clients_a_quiet_one_waits_for_one_slice_of_each() {
         (0..1000).for_each(|client| executor.saturate(client, 1, SHORT));
         assert!(executor.longest_wait(connections) <= 1000 * SHORT);
 
-        // The bound allows for this busy client: one of its time slices may be released already, and it gets one quantum per round.
+        // The bound allows for this busy client: one of its time slices may be released already,
+        // and it gets one quantum per round.
         executor.saturate(1000, 24, LONG);
         assert!(executor.longest_wait(connections) <= 1000 * SHORT + 2 * LONG);
     }

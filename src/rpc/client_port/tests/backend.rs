@@ -1,16 +1,19 @@
-//! The backend for tests: a real service with one member. Special keys let a test delay or replace its responses.
+//! The backend for tests: a real service with one member. Special keys let a test delay or replace
+//! its responses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::super::{ServiceBackend, OutputRouter};
+use super::super::{OutputRouter, ServiceBackend};
 use crate::proto::api::{GetRequest, SetRequest};
 use crate::proto::mvccpb::KeyValue;
 use crate::runtime::{self, AsyncTimer};
 use crate::service::testing::SoloCluster;
-use crate::service::{CallId, Error, CallInput, ClientLimits, CallOutput, Request, Response, GetResponses};
+use crate::service::{
+    CallId, CallInput, CallOutput, ClientLimits, Error, GetResponses, Request, Response,
+};
 use crate::store::Version;
 
 /// Requests for this key are held back until a request for the key [`RELEASE`] arrives.
@@ -21,7 +24,8 @@ pub(super) const RELEASE: &str = "release";
 pub(super) const DRAIN: &str = "drain";
 /// While this key has a value, a `List` call never ends, and repeats that value in every chunk.
 pub(super) const ENDLESS: &str = "endless";
-/// While this key has a value, an endless `List` call fails after its first chunk, and a watch is rejected.
+/// While this key has a value, an endless `List` call fails after its first chunk, and a watch is
+/// rejected.
 pub(super) const BROKEN: &str = "broken";
 
 /// Reading one of these keys returns a counter of the test backend, as decimal text.
@@ -40,8 +44,9 @@ pub(super) struct TestBackend {
 
 impl ServiceBackend for TestBackend {
     fn send(&self, call: CallId, input: CallInput) {
-        self.closed_calls
-            .update(|count| count + usize::from(matches!(input, CallInput::Close | CallInput::Cancel)));
+        self.closed_calls.update(|count| {
+            count + usize::from(matches!(input, CallInput::Close | CallInput::Cancel))
+        });
         let request =
             if let CallInput::Open(envelope) = &input { Some(&envelope.request) } else { None };
         if matches!(request, Some(Request::List(()))) && self.get(ENDLESS).is_some() {
@@ -124,10 +129,14 @@ impl TestBackend {
     fn list(&self, input: &CallInput) -> CallOutput {
         match input {
             CallInput::Close | CallInput::Cancel => CallOutput::End(Ok(None)),
-            CallInput::Credit if self.get(BROKEN).is_some() => CallOutput::End(Err(Error::NoLeader)),
+            CallInput::Credit if self.get(BROKEN).is_some() => {
+                CallOutput::End(Err(Error::NoLeader))
+            }
             _ => {
                 self.chunks_sent.update(|count| count + 1);
-                CallOutput::More(Response::List(GetResponses(self.get(ENDLESS).into_iter().collect())))
+                CallOutput::More(Response::List(GetResponses(
+                    self.get(ENDLESS).into_iter().collect(),
+                )))
             }
         }
     }

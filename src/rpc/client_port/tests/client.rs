@@ -13,7 +13,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::super::grpc::framing::{MessageAssembler, put_prefix};
 use crate::proto::api;
 
-/// The client's connection window. It is large, so that one unread stream does not block the other streams.
+/// The client's connection window. It is large, so that one unread stream does not block the other
+/// streams.
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// The client's default stream window, which is that of HTTP/2.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
@@ -77,7 +78,8 @@ impl Client {
         Client { requests }
     }
 
-    /// Returns true if the server responds to a call on a new connection, and false if it closes the connection.
+    /// Returns true if the server responds to a call on a new connection, and false if it closes
+    /// the connection.
     pub(super) async fn is_admitted(addr: SocketAddr) -> bool {
         let socket = TcpStream::connect(addr).await.unwrap();
         let Ok((requests, connection)) = h2::client::handshake(socket).await else {

@@ -1,4 +1,5 @@
-//! Tests of the traffic that etcd's client libraries send: bursts, cancellations, gzip and unusual `:authority` values.
+//! Tests of the traffic that etcd's client libraries send: bursts, cancellations, gzip and unusual
+//! `:authority` values.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -25,7 +26,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&[0, 0, payload.len() as u8, kind, flags], &stream.to_be_bytes()[..], payload].concat()
 }
 
-/// Returns the frames of a `GetServers` call. `authority` is the HPACK encoding of its `:authority` field.
+/// Returns the frames of a `GetServers` call. `authority` is the HPACK encoding of its `:authority`
+/// field.
 fn call(stream: u32, authority: &[u8]) -> Vec<u8> {
     let fields = b"\x83\x86\x04\x12/api.KV/GetServers\x0f\x10\x10application/grpc";
     [frame(1, 4, stream, &[authority, fields].concat()), frame(DATA, 1, stream, &[0; 5])].concat()
@@ -87,7 +89,8 @@ fn an_empty_authority_is_accepted_in_each_encoding() {
     with_server(|addr| async move {
         expect_response(addr, &call(1, b"\x81"), 1).await;
 
-        // HPACK's three kinds of literal: with indexing, without indexing, and never indexed. Each is sent with a plain and a Huffman-coded value.
+        // HPACK's three kinds of literal: with indexing, without indexing, and never indexed. Each
+        // is sent with a plain and a Huffman-coded value.
         for kind in [0x40, 0x00, 0x10] {
             for name in names {
                 for value in [0x00, 0x80] {
@@ -95,7 +98,8 @@ fn an_empty_authority_is_accepted_in_each_encoding() {
                     field[0] |= kind;
                     expect_response(addr, &call(1, &field), 1).await;
 
-                    // Later calls refer to the dynamic table: to the whole entry, then to its name with another value, then to the first entry again at its new index.
+                    // Later calls refer to the dynamic table: to the whole entry, then to its name
+                    // with another value, then to the first entry again at its new index.
                     let later = [call(3, b"\xbe"), call(5, b"\x7e\x01,"), call(7, b"\xbf")];
                     let frames = [call(1, &field), later.concat()].concat();
                     for stream in if kind == 0x40 { &[3, 5, 7][..] } else { &[] } {
@@ -109,10 +113,12 @@ fn an_empty_authority_is_accepted_in_each_encoding() {
 
 #[test]
 fn an_empty_authority_evicts_nothing_from_a_full_table() {
-    // Shrink the dynamic table to 157 bytes and fill it exactly: 55 for the path, 42 for the authority, and 60 for the content type.
+    // Shrink the dynamic table to 157 bytes and fill it exactly: 55 for the path, 42 for the
+    // authority, and 60 for the content type.
     let fill = b"\x3f\x7e\x83\x86\x44\x12/api.KV/GetServers\x41\x00\x5f\x10application/grpc";
     let refer = b"\x83\x86\xc0\xbf\xbe";
-    // Adding another authority evicts the path from the client's table. Adding the path again then evicts the first authority.
+    // Adding another authority evicts the path from the client's table. Adding the path again then
+    // evicts the first authority.
     let evict = b"\x83\x86\x41\x00\x44\x12/api.KV/GetServers\xc0";
     let refer_again = b"\x83\x86\xbe\xbf\xc0";
 
@@ -129,7 +135,8 @@ fn an_empty_authority_evicts_nothing_from_a_full_table() {
 #[test]
 fn a_key_with_a_fragment_is_rejected_in_each_encoding() {
     with_server(|addr| async move {
-        // The Huffman-coded paths are `/kv/c#`, `/kv/ö~!#a`, `/kv/c` and `/kv/~a`. The last one contains the bit pattern of `#` without containing that character.
+        // The Huffman-coded paths are `/kv/c#`, `/kv/ö~!#a`, `/kv/c` and `/kv/~a`. The last one
+        // contains the bit pattern of `#` without containing that character.
         for (path, message) in [
             (&b"\x44\x06/kv/c#"[..], "%23"),
             (b"\x40\x05:path\x06/kv/c#", "%23"),
@@ -138,7 +145,8 @@ fn a_key_with_a_fragment_is_rejected_in_each_encoding() {
             (b"\x44\x84\x63\xaf\x76\x09", "no value"),
             (b"\x44\x86\x63\xaf\x76\x3f\xfa\x3f", "no value"),
         ] {
-            // The second request refers to the path's entry in the dynamic table, and the third only to that entry's name.
+            // The second request refers to the path's entry in the dynamic table, and the third
+            // only to that entry's name.
             let paths = [(1, path, message), (3, b"\xbe", message), (5, b"\x7e\x05/kv/#", "%23")];
             let mut frames = Vec::new();
             for (stream, path, message) in paths {

@@ -41,7 +41,8 @@ impl FramedResponse {
         frame
     }
 
-    /// Reads one message. Checks that it shares no frame with another message, and that it takes only one frame if it fits in one.
+    /// Reads one message. Checks that it shares no frame with another message, and that it takes
+    /// only one frame if it fits in one.
     async fn message(&mut self) -> Vec<u8> {
         let mut message = self.next().await.to_vec();
         let whole_bytes = framed_bytes(&message);
@@ -76,7 +77,8 @@ fn names(trailers: &HeaderMap) -> Vec<&str> {
 
 #[test]
 fn each_message_of_a_stream_has_its_own_frame() {
-    // With this many watches, the events of one put exceed both the buffer of `h2` and the socket's send buffer.
+    // With this many watches, the events of one put exceed both the buffer of `h2` and the socket's
+    // send buffer.
     const WATCHES: usize = 40;
     with_server(|addr| async move {
         for agent in ["", "grpc-go/1.83.2"] {
@@ -86,7 +88,8 @@ fn each_message_of_a_stream_has_its_own_frame() {
                 assert!(watch.watch_response().await.created);
             }
 
-            // Values of 4 KiB or more are shared with the store instead of copied. The last two sizes need several frames.
+            // Values of 4 KiB or more are shared with the store instead of copied. The last two
+            // sizes need several frames.
             for value_bytes in [1, 1_500, 3_000, 8_192, 16_300, 16_384, 20_000] {
                 put(&client, "k", value_bytes).await;
                 for _ in 0..WATCHES {

@@ -23,7 +23,8 @@ fn a_shutdown_lets_unary_calls_finish_and_ends_health_watches() {
         let mut unfinished = client.open("/api.KV/Set", &[]).await;
         let request = framed(&api::SetRequest { key: "key".into(), value: "value".into() });
         unfinished.body.send_data(request.slice(..6), false).unwrap();
-        // Once a later call on the same connection has its response, the server must have received the first bytes of the earlier call.
+        // Once a later call on the same connection has its response, the server must have received
+        // the first bytes of the earlier call.
         client.get("key").await;
 
         drop(stop);

@@ -130,33 +130,41 @@ fn a_call_with_a_timeout_of_zero_fails_at_once() {
 
 #[test]
 fn cancelled_calls_count_until_the_service_ends_them() {
-    with_limits(ClientLimits { buffer_bytes: 8195 << 10, ..ClientLimits::default() }, |addr| async move {
-        let client = Client::connect(addr).await;
-        let round = 512;
-        // The first client will reach its limit of open calls, so the counters are read from another address.
-        let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
-        for rounds in 1..=4 {
-            let mut calls = Vec::new();
-            for _ in 0..round {
-                let mut call = client.open("/api.KV/Get", &[]).await;
-                call.body.send_data(framed(&get_request(HELD)), true).unwrap();
-                calls.push(call);
+    with_limits(
+        ClientLimits { buffer_bytes: 8195 << 10, ..ClientLimits::default() },
+        |addr| async move {
+            let client = Client::connect(addr).await;
+            let round = 512;
+            // The first client will reach its limit of open calls, so the counters are read from
+            // another address.
+            let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
+            for rounds in 1..=4 {
+                let mut calls = Vec::new();
+                for _ in 0..round {
+                    let mut call = client.open("/api.KV/Get", &[]).await;
+                    call.body.send_data(framed(&get_request(HELD)), true).unwrap();
+                    calls.push(call);
+                }
+                eventually(&other, HELD_CALLS, rounds * round).await;
+                for call in &mut calls {
+                    call.body.send_reset(h2::Reason::CANCEL);
+                }
             }
-            eventually(&other, HELD_CALLS, rounds * round).await;
-            for call in &mut calls {
-                call.body.send_reset(h2::Reason::CANCEL);
-            }
-        }
-        let rejected = client.get("key").await;
-        assert_eq!(rejected.grpc_status(), RESOURCE_EXHAUSTED, "{}", rejected.grpc_message());
-        other.set(RELEASE, "").await;
-        assert_eq!(client.get("key").await.grpc_status(), NOT_FOUND);
-    });
+            let rejected = client.get("key").await;
+            assert_eq!(rejected.grpc_status(), RESOURCE_EXHAUSTED, "{}", rejected.grpc_message());
+            other.set(RELEASE, "").await;
+            assert_eq!(client.get("key").await.grpc_status(), NOT_FOUND);
+        },
+    );
 }
 
 #[test]
 fn unfinished_messages_are_kept_within_a_budget() {
-    let limits = ClientLimits { request_bytes: 190 << 10, buffer_bytes: 50 << 10, ..ClientLimits::default() };
+    let limits = ClientLimits {
+        request_bytes: 190 << 10,
+        buffer_bytes: 50 << 10,
+        ..ClientLimits::default()
+    };
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
         let message = framed(&api::SetRequest { key: "k".into(), value: vec![0; 60 << 10].into() });
@@ -164,7 +172,8 @@ fn unfinished_messages_are_kept_within_a_budget() {
         first.body.send_data(message.slice(..message.len() - 1), false).unwrap();
         let mut second = client.open("/api.KV/Set", &[]).await;
         second.body.send_data(message.slice(..message.len() - 1), false).unwrap();
-        // The second call must wait for the first one, and is rejected because no buffer budget is left for the bytes that it has already sent.
+        // The second call must wait for the first one, and is rejected because no buffer budget is
+        // left for the bytes that it has already sent.
         let rejected = second.read_response().await;
         assert_eq!(rejected.grpc_status(), RESOURCE_EXHAUSTED);
         // The first call still succeeds and then releases its part of the budget.

@@ -21,7 +21,8 @@ async fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
     socket
 }
 
-/// Connects, and waits until the server has responded to the client's SETTINGS, so that the handshake is finished.
+/// Connects, and waits until the server has responded to the client's SETTINGS, so that the
+/// handshake is finished.
 async fn establish(addr: SocketAddr) -> TcpStream {
     let mut socket = connect_and_send(addr, PREFACE).await;
     let mut received = Vec::new();
@@ -120,7 +121,8 @@ fn the_client_with_the_most_connections_is_evicted_for_others() {
     with_limits(limits, |addr| async move {
         let first = Client::connect(addr).await;
         let second = establish(addr).await;
-        // Neither of this client's two connections has been idle for long, so its third one is rejected.
+        // Neither of this client's two connections has been idle for long, so its third one is
+        // rejected.
         wait_for_close(connect_and_send(addr, b"").await).await;
         first.set("key", "value").await;
         let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
@@ -168,24 +170,27 @@ fn an_idle_connection_is_evicted_if_each_client_has_one() {
 
 #[test]
 fn a_client_gets_half_of_the_health_watches() {
-    with_limits(ClientLimits { health_watches: 16, ..ClientLimits::default() }, |addr| async move {
-        let client = Client::connect(addr).await;
-        let mut refused = 0;
-        let mut open = Vec::new();
-        for _ in 0..10 {
-            let mut call = client.open("/grpc.health.v1.Health/Watch", &[]).await;
-            call.body.send_data(framed(&()), true).unwrap();
-            let (_, headers, mut messages) = call.messages().await;
-            match messages.next().await {
-                Some(_) => open.push(messages),
-                None => {
-                    assert_eq!(headers["grpc-status"], "8");
-                    refused += 1;
+    with_limits(
+        ClientLimits { health_watches: 16, ..ClientLimits::default() },
+        |addr| async move {
+            let client = Client::connect(addr).await;
+            let mut refused = 0;
+            let mut open = Vec::new();
+            for _ in 0..10 {
+                let mut call = client.open("/grpc.health.v1.Health/Watch", &[]).await;
+                call.body.send_data(framed(&()), true).unwrap();
+                let (_, headers, mut messages) = call.messages().await;
+                match messages.next().await {
+                    Some(_) => open.push(messages),
+                    None => {
+                        assert_eq!(headers["grpc-status"], "8");
+                        refused += 1;
+                    }
                 }
             }
-        }
-        assert_eq!((open.len(), refused), (8, 2));
-    });
+            assert_eq!((open.len(), refused), (8, 2));
+        },
+    );
 }
 
 #[test]
@@ -201,10 +206,12 @@ fn a_flood_of_pings_ends_with_enhance_your_calm() {
                 }
             });
             let mut received = Vec::new();
-            // The read may fail with a TCP reset, because the server closes the socket without reading the rest of the flood.
+            // The read may fail with a TCP reset, because the server closes the socket without
+            // reading the rest of the flood.
             let _ = answers.read_to_end(&mut received).await;
             flood.await.unwrap();
-            // The GOAWAY frame is missing if the client read so slowly that the server could not send it.
+            // The GOAWAY frame is missing if the client read so slowly that the server could not
+            // send it.
             if let Some(goaway) = received.windows(9).rposition(|head| head == GOAWAY) {
                 break received[goaway + 16];
             }
@@ -219,7 +226,8 @@ fn responses_that_a_client_does_not_take_are_limited() {
     let limits = ClientLimits { response_bytes: 200_000, ..ClientLimits::default() };
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
-        // This value is larger than a stream's flow-control window, so a response with it cannot be sent completely.
+        // This value is larger than a stream's flow-control window, so a response with it cannot be
+        // sent completely.
         client.set("key", vec![0; 70_000]).await;
         let mut unread = client.open("/api.KV/Get", &[]).await;
         unread.body.send_data(framed(&get_request("key")), true).unwrap();
@@ -232,15 +240,21 @@ fn responses_that_a_client_does_not_take_are_limited() {
 
 #[test]
 fn a_client_that_reads_nothing_holds_its_lists_for_a_limited_time() {
-    let limits =
-        ClientLimits { max_unread_ms: 0, max_unread_stream_ms: 0, tick_ms: 500, ..ClientLimits::default() };
+    let limits = ClientLimits {
+        max_unread_ms: 0,
+        max_unread_stream_ms: 0,
+        tick_ms: 500,
+        ..ClientLimits::default()
+    };
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
         client.set(ENDLESS, vec![0; 100 << 10]).await;
-        // The client never reads this stream, so the list stalls on the stream's flow-control window.
+        // The client never reads this stream, so the list stalls on the stream's flow-control
+        // window.
         let mut unread = client.open("/api.KV/List", &[]).await;
         unread.body.send_data(framed(&()), true).unwrap();
-        // This second client has the largest possible windows, so its list stalls only when the socket is full.
+        // This second client has the largest possible windows, so its list stalls only when the
+        // socket is full.
         let mut frames = PREFACE[..24].to_vec();
         frames.extend(b"\0\0\x06\x04\0\0\0\0\0\0\x04\x7f\xff\xff\xff");
         frames.extend(b"\0\0\x04\x08\0\0\0\0\0\x7f\0\0\0");

@@ -102,7 +102,8 @@ fn more_calls_than_a_connection_may_have_open_are_all_answered_in_time() {
 #[test]
 fn a_single_get_makes_few_allocations_from_socket_to_socket() {
     const CALLS: u64 = 2_000;
-    /// The allocations allowed per call: the header maps of the request, the response and the trailers, and the vectors of a ReadIndex round.
+    /// The allocations allowed per call: the header maps of the request, the response and the
+    /// trailers, and the vectors of a ReadIndex round.
     const PER_CALL: u64 = 25;
     let allocations = |calls| {
         let server = Server::start(ClientLimits::default());
@@ -115,7 +116,8 @@ fn a_single_get_makes_few_allocations_from_socket_to_socket() {
         });
         server.stop_counting().1
     };
-    // Take the best of three runs, because timers allocate too, and more of them fire if a busy machine delays a run.
+    // Take the best of three runs, because timers allocate too, and more of them fire if a busy
+    // machine delays a run.
     let each = (0..3).map(|_| allocations(CALLS).saturating_sub(allocations(0)) / CALLS).min();
     assert_matches!(each, Some(1..=PER_CALL));
 }

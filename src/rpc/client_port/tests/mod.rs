@@ -1,7 +1,6 @@
 //! Tests of the client port over a real socket, with low-level HTTP/2 and HTTP/1 clients.
 
 mod backend;
-mod recording_observer;
 mod client;
 mod clients;
 mod dialects;
@@ -12,6 +11,7 @@ mod hostile;
 mod kv;
 mod observe;
 mod pipeline;
+mod recording_observer;
 mod renewals;
 mod rules;
 mod streams;
@@ -27,15 +27,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::{ALPN, PortConfig, ListenerServices, serve};
+use super::{ALPN, ListenerServices, PortConfig, serve};
 use crate::service::ClientLimits;
 use backend::TestBackend;
-use recording_observer::{RecordingObserver, RecordedCalls};
 use client::Client;
+use recording_observer::{RecordedCalls, RecordingObserver};
 
 use crate::rpc::ListenerScheme;
-use crate::rpc::tls::{TlsContext, TlsConfig};
-use crate::runtime::{self, StreamAddress, IoBackend, StreamListener};
+use crate::rpc::tls::{TlsConfig, TlsContext};
+use crate::runtime::{self, IoBackend, StreamAddress, StreamListener};
 
 /// The time after which a test counts as hung.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,12 +52,15 @@ impl Server {
         Server::start_with(limits, None)
     }
 
-    pub(crate) fn start_with(limits: ClientLimits, tls: Option<(TlsConfig, ListenerScheme)>) -> Server {
+    pub(crate) fn start_with(
+        limits: ClientLimits,
+        tls: Option<(TlsConfig, ListenerScheme)>,
+    ) -> Server {
         let (stop, stopped) = oneshot::channel();
         let (bound, addr) = std::sync::mpsc::channel();
         let main = async move || {
-            let listener =
-                StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
+            let listener = StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into()))
+                .expect("a free port");
             bound.send(listener.addr().as_ip().unwrap()).unwrap();
             let stopped = async {
                 let _ = stopped.await;
@@ -65,10 +68,17 @@ impl Server {
             let backend = TestBackend::start(limits);
             let observer = Rc::new(RecordingObserver::default());
             let hosts = vec!["kv.example:8400".to_owned()];
-            let listeners =
-                vec![(listener, ListenerServices::api(tls.as_ref().map_or(ListenerScheme::Plaintext, |it| it.1)))];
+            let listeners = vec![(
+                listener,
+                ListenerServices::api(tls.as_ref().map_or(ListenerScheme::Plaintext, |it| it.1)),
+            )];
             let tls = tls.map(|(config, _)| Arc::new(TlsContext::load(config, ALPN).unwrap()));
-            let config = PortConfig { tls, allowed_hosts: hosts, has_console: true, ..PortConfig::default() };
+            let config = PortConfig {
+                tls,
+                allowed_hosts: hosts,
+                has_console: true,
+                ..PortConfig::default()
+            };
             let mut acceptor = super::ClientAcceptor::new(limits.max_connections, Vec::new());
             let incoming = acceptor.add_executor();
             runtime::spawn(acceptor.run(listeners, Default::default(), stopped)).detach();
@@ -77,8 +87,9 @@ impl Server {
         };
         let executor = thread::spawn(|| {
             let mut records = None;
-            let counted =
-                allocation_counter::measure(|| records = runtime::block_on(IoBackend::Auto, main()).ok());
+            let counted = allocation_counter::measure(|| {
+                records = runtime::block_on(IoBackend::Auto, main()).ok()
+            });
             (records.expect("an executor"), counted.count_total)
         });
         Server { addr: addr.recv().unwrap(), stop, executor }
@@ -89,7 +100,8 @@ impl Server {
         self.stop_counting().0
     }
 
-    /// Stops the server, and returns the records of its observer and the number of allocations that the server made.
+    /// Stops the server, and returns the records of its observer and the number of allocations that
+    /// the server made.
     fn stop_counting(self) -> (RecordedCalls, u64) {
         drop(self.stop);
         self.executor.join().unwrap()

@@ -1,9 +1,10 @@
-//! Tests of the events that calls report to the metrics observer. In addition, `RecordingObserver::close` checks in every test that each call has ended.
+//! Tests of the events that calls report to the metrics observer. In addition,
+//! `RecordingObserver::close` checks in every test that each call has ended.
 
 use super::super::CallEnd;
 use super::client::Client;
 use super::{Server, run};
-use crate::service::{GrpcCode, ClientLimits, Method};
+use crate::service::{ClientLimits, GrpcCode, Method};
 
 #[test]
 fn each_call_is_counted_once_with_its_method_and_code() {

@@ -31,7 +31,8 @@ impl TestPipeline {
         TestPipeline { body: call.body, messages, limits: first.limits.unwrap() }
     }
 
-    /// Sends one message with a call for each request. The calls get consecutive ids, starting at `first`.
+    /// Sends one message with a call for each request. The calls get consecutive ids, starting at
+    /// `first`.
     fn send(&mut self, first: u64, timeout_ms: u32, requests: impl IntoIterator<Item = Request>) {
         let call = |(id, request)| PipelineCall { id, timeout_ms, request: Some(request) };
         let calls = (first..).zip(requests).map(call).collect();
@@ -108,7 +109,8 @@ fn each_method_is_served_and_a_bad_call_fails_alone() {
             };
             assert!(is_expected, "{id}");
         }
-        // Three invalid calls: one without a request, one whose key is not UTF-8, and one whose request is truncated.
+        // Three invalid calls: one without a request, one whose key is not UTF-8, and one whose
+        // request is truncated.
         let bad =
             b"\0\0\0\0\x13\n\x02\x08\x01\n\x07\x08\x02\x1a\x03\n\x01\xff\n\x04\x08\x03\x1a\x09";
         pipe.body.send_data(Bytes::from_static(bad), false).unwrap();
@@ -229,7 +231,8 @@ fn a_drain_completes_the_started_calls_and_reports_that_no_other_started() {
         busy.send(1, 0, [set("late", 1)]);
         release.finish(framed(&SetRequest { key: RELEASE.into(), ..<_>::default() })).await;
         assert_eq!((busy.codes(1).await, busy.end().await), (vec![(0, 0)], 0));
-        // The idle client never ends its side of the stream, and must still get a successful status.
+        // The idle client never ends its side of the stream, and must still get a successful
+        // status.
         assert_eq!((idle.messages.next().await, idle.messages.grpc_status().await), (None, 0));
     });
     executor.join().unwrap();
@@ -237,7 +240,8 @@ fn a_drain_completes_the_started_calls_and_reports_that_no_other_started() {
 
 #[test]
 fn the_calls_of_a_large_message_do_not_wait_for_the_budget_that_it_holds() {
-    let limits = ClientLimits { request_bytes: 600_000, max_streams: 64, ..ClientLimits::default() };
+    let limits =
+        ClientLimits { request_bytes: 600_000, max_streams: 64, ..ClientLimits::default() };
     with_limits(limits, async |addr| {
         let client = Client::connect(addr).await;
         let mut pipes = [TestPipeline::open(&client).await, TestPipeline::open(&client).await];

@@ -1,4 +1,5 @@
-//! Tests that lease renewals are served even while other requests exhaust the budgets or are invalid.
+//! Tests that lease renewals are served even while other requests exhaust the budgets or are
+//! invalid.
 
 use std::io::Write;
 
@@ -20,7 +21,8 @@ fn prefix(is_compressed: bool, len: usize) -> Vec<u8> {
 
 #[test]
 fn a_renewal_is_answered_while_the_writes_of_its_client_hold_both_budgets() {
-    let limits = ClientLimits { request_bytes: 9_000, buffer_bytes: 64 << 10, ..ClientLimits::default() };
+    let limits =
+        ClientLimits { request_bytes: 9_000, buffer_bytes: 64 << 10, ..ClientLimits::default() };
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
         let mut writes = Vec::new();
@@ -45,7 +47,8 @@ fn an_invalid_message_ends_a_stream_after_the_renewals_before_it() {
     with_server(|addr| async move {
         let client = Client::connect(addr).await;
         let malformed = [prefix(false, 1), vec![0xff]].concat();
-        for (invalid, status) in [(malformed, 3), (prefix(false, ClientLimits::MAX_MESSAGE_BYTES + 1), 8)]
+        for (invalid, status) in
+            [(malformed, 3), (prefix(false, ClientLimits::MAX_MESSAGE_BYTES + 1), 8)]
         {
             let body = [framed(&RENEWAL), framed(&RENEWAL), Bytes::from(invalid)].concat();
             let answer = client.open(KEEP_ALIVE, &[]).await.finish(body.into()).await;

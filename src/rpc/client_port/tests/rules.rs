@@ -1,4 +1,5 @@
-//! Tests that the overload limits and timeouts apply equally to gRPC, to JSON over HTTP/2, and to JSON over HTTP/1.
+//! Tests that the overload limits and timeouts apply equally to gRPC, to JSON over HTTP/2, and to
+//! JSON over HTTP/1.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -33,7 +34,10 @@ struct PartialCall {
     code: JoinHandle<Option<u16>>,
 }
 
-fn for_each_protocol<S: Future<Output = ()>>(limits: ClientLimits, test: impl Fn(Protocol, SocketAddr) -> S) {
+fn for_each_protocol<S: Future<Output = ()>>(
+    limits: ClientLimits,
+    test: impl Fn(Protocol, SocketAddr) -> S,
+) {
     for protocol in [Protocol::Grpc, Protocol::Json2, Protocol::Json1] {
         eprintln!("{protocol:?}");
         with_limits(ClientLimits { tick_ms: 50, ..limits }, |addr| test(protocol, addr));
@@ -144,13 +148,19 @@ impl PartialCall {
 
 #[test]
 fn a_request_that_stays_incomplete_fails_at_its_deadline_or_at_the_limit() {
-    for_each_protocol(ClientLimits { max_receiving_ms: 400, ..ClientLimits::default() }, |protocol, addr| async move {
-        assert_eq!(
-            protocol.begin_put(addr, 100, "20m").await.send(10).wait().await,
-            Some(DEADLINE_EXCEEDED)
-        );
-        assert_eq!(protocol.begin_put(addr, 100, "1H").await.send(10).wait().await, Some(EXHAUSTED));
-    });
+    for_each_protocol(
+        ClientLimits { max_receiving_ms: 400, ..ClientLimits::default() },
+        |protocol, addr| async move {
+            assert_eq!(
+                protocol.begin_put(addr, 100, "20m").await.send(10).wait().await,
+                Some(DEADLINE_EXCEEDED)
+            );
+            assert_eq!(
+                protocol.begin_put(addr, 100, "1H").await.send(10).wait().await,
+                Some(EXHAUSTED)
+            );
+        },
+    );
 }
 
 #[test]
@@ -163,33 +173,45 @@ fn a_request_over_the_limit_is_rejected_before_it_is_sent() {
 
 #[test]
 fn a_large_request_that_stalls_gives_way_to_those_that_wait() {
-    for_each_protocol(ClientLimits { request_bytes: 90_000, ..ClientLimits::default() }, |protocol, addr| async move {
-        // Each request takes a third of the request budget. One address gets at most three quarters, so a third request must wait.
-        let first = protocol.begin_put(addr, 40_000, "1H").await.send(10_000);
-        let second = protocol.begin_put(addr, 40_000, "1H").await.send(10_000);
-        assert_eq!(protocol.put(addr, 10, "1H").await, Some(OK), "a small one needs no admission");
-        while !first.code.is_finished() && !second.code.is_finished() {
-            assert_eq!(protocol.put(addr, 40_000, "1H").await, Some(OK));
-        }
-        let ended = if first.code.is_finished() { first } else { second };
-        assert_eq!(ended.wait().await, Some(EXHAUSTED));
-    });
+    for_each_protocol(
+        ClientLimits { request_bytes: 90_000, ..ClientLimits::default() },
+        |protocol, addr| async move {
+            // Each request takes a third of the request budget. One address gets at most three
+            // quarters, so a third request must wait.
+            let first = protocol.begin_put(addr, 40_000, "1H").await.send(10_000);
+            let second = protocol.begin_put(addr, 40_000, "1H").await.send(10_000);
+            assert_eq!(
+                protocol.put(addr, 10, "1H").await,
+                Some(OK),
+                "a small one needs no admission"
+            );
+            while !first.code.is_finished() && !second.code.is_finished() {
+                assert_eq!(protocol.put(addr, 40_000, "1H").await, Some(OK));
+            }
+            let ended = if first.code.is_finished() { first } else { second };
+            assert_eq!(ended.wait().await, Some(EXHAUSTED));
+        },
+    );
 }
 
 #[test]
 fn open_calls_are_charged_to_their_client() {
-    for_each_protocol(ClientLimits { buffer_bytes: 5 << 10, ..ClientLimits::default() }, |protocol, addr| async move {
-        let open = protocol.begin_put(addr, 10, "1H").await;
-        let mut other = protocol.put(addr, 10, "1H").await;
-        while other == Some(OK) && !open.code.is_finished() {
-            other = protocol.put(addr, 10, "1H").await;
-        }
-        // The two calls may have reached the server in either order, so either may be the rejected one.
-        assert!([other, open.finish().await].contains(&Some(EXHAUSTED)));
-        while protocol.put(addr, 10, "1H").await != Some(OK) {
-            yield_now().await;
-        }
-    });
+    for_each_protocol(
+        ClientLimits { buffer_bytes: 5 << 10, ..ClientLimits::default() },
+        |protocol, addr| async move {
+            let open = protocol.begin_put(addr, 10, "1H").await;
+            let mut other = protocol.put(addr, 10, "1H").await;
+            while other == Some(OK) && !open.code.is_finished() {
+                other = protocol.put(addr, 10, "1H").await;
+            }
+            // The two calls may have reached the server in either order, so either may be the
+            // rejected one.
+            assert!([other, open.finish().await].contains(&Some(EXHAUSTED)));
+            while protocol.put(addr, 10, "1H").await != Some(OK) {
+                yield_now().await;
+            }
+        },
+    );
 }
 
 #[test]
@@ -213,7 +235,8 @@ fn a_response_that_is_not_read_is_ended() {
                 socket.write_all(&json).await.unwrap();
                 Box::new(socket)
             } else {
-                let mut call = protocol.open(addr, Method::Range, "kv/range", json.len(), "1H").await;
+                let mut call =
+                    protocol.open(addr, Method::Range, "kv/range", json.len(), "1H").await;
                 call.body
                     .send_data(if protocol == Protocol::Grpc { framed(&all) } else { json }, true)
                     .unwrap();

@@ -131,7 +131,8 @@ fn a_health_watch_reports_the_current_state_and_each_change() {
         assert_eq!(next_health(&mut readiness).await, SERVING);
         client.set(DRAIN, "").await;
         assert_eq!(next_health(&mut readiness).await, NOT_SERVING);
-        // A watch of an unknown service stays open instead of failing, because a later version may have that service.
+        // A watch of an unknown service stays open instead of failing, because a later version may
+        // have that service.
         assert_eq!(next_health(&mut watch(&client, "nothing").await).await, SERVICE_UNKNOWN);
     });
 }
@@ -220,7 +221,8 @@ fn a_call_that_begins_before_the_settings_gets_more_window() {
     }
     with_limits(ClientLimits::new(0, 1), |addr| async move {
         let headers = b"\x83\x86\x04\x19/etcdserverpb.Watch/Watch\x0f\x10\x10application/grpc";
-        // The request exceeds the stream window from the server's SETTINGS, but is too small to trigger a WINDOW_UPDATE for HTTP/2's default window.
+        // The request exceeds the stream window from the server's SETTINGS, but is too small to
+        // trigger a WINDOW_UPDATE for HTTP/2's default window.
         let create = pb::WatchCreateRequest { key: vec![b'k'; 9_000].into(), ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let call = [PREFACE, &frame(1, 4, 1, headers), &frame(0, 0, 1, &framed(&request))].concat();

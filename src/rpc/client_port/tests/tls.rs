@@ -8,7 +8,8 @@ use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
 use super::*;
 use crate::rpc::tls::certificates::{CertificateAuthority, PEER_NAME, local};
 
-/// Runs `test` against a TLS server whose certificates are in a temporary directory. `change` adjusts the server's settings first.
+/// Runs `test` against a TLS server whose certificates are in a temporary directory. `change`
+/// adjusts the server's settings first.
 fn with_tls<S: Future<Output = ()>>(
     change: impl FnOnce(&mut (TlsConfig, ListenerScheme)),
     test: impl FnOnce(SocketAddr, &Path, &CertificateAuthority) -> S,
@@ -80,7 +81,8 @@ fn a_client_needs_a_certificate_of_the_trusted_authority() {
                     .map(|tls| client(addr, Some(tls)));
             async move {
                 known.set("key", "value").await.unwrap();
-                let errors: [_; 2] = tokio::join!(expect_rejection(anonymous), expect_rejection(forged)).into();
+                let errors: [_; 2] =
+                    tokio::join!(expect_rejection(anonymous), expect_rejection(forged)).into();
                 assert!(errors[0].contains("CertificateRequired"), "{errors:?}");
                 assert!(errors[1].contains("UnknownCA"), "{errors:?}");
             }
@@ -93,9 +95,12 @@ fn only_administrators_may_change_the_members_or_the_leader() {
     with_tls(
         |(config, _)| config.admin_names = Some(vec!["ops".to_owned(), "ci".to_owned()]),
         |addr, _, authority| {
-            let [anonymous, user, admin] =
-                [trusting(authority), with_identity("user", authority), with_identity("ops", authority)]
-                    .map(|tls| client(addr, Some(tls)));
+            let [anonymous, user, admin] = [
+                trusting(authority),
+                with_identity("user", authority),
+                with_identity("ops", authority),
+            ]
+            .map(|tls| client(addr, Some(tls)));
             async move {
                 for client in [anonymous, user] {
                     client.set("key", "value").await.unwrap();

@@ -1,6 +1,8 @@
 //! The handshake of a peer connection.
 //!
-//! The dialer sends a hello and waits. The acceptor responds, and closes the connection if it rejects the hello. So an unknown server gets no data, and the dialer can log why it was rejected.
+//! The dialer sends a hello and waits. The acceptor responds, and closes the connection if it
+//! rejects the hello. So an unknown server gets no data, and the dialer can log why it was
+//! rejected.
 //!
 //! ```text
 //!  hello    0       4         6       7   8          16      24      32
@@ -15,18 +17,22 @@
 //!           +-------+---------+-------+---+----------+-------+
 //! ```
 //!
-//! The magic and version of a hello, and the whole response, have the same layout in every protocol version. So two servers of different versions can report the mismatch. The only longer response is the rejection [`Fenced`](HandshakeRejection::Fenced), which a [`PredecessorLog`] follows.
+//! The magic and version of a hello, and the whole response, have the same layout in every protocol
+//! version. So two servers of different versions can report the mismatch. The only longer response
+//! is the rejection [`Fenced`](HandshakeRejection::Fenced), which a [`PredecessorLog`] follows.
 
 use bytes::{Buf, BufMut, BytesMut};
 use strum::VariantArray;
 use thiserror::Error;
 
-use crate::types::{ClusterId, ForeignDial, StoreFormat, NodeId, PredecessorLog, SuccessorCluster};
+use crate::types::{ClusterId, ForeignDial, NodeId, PredecessorLog, StoreFormat, SuccessorCluster};
 
 /// The version of the peer protocol, which includes the messages of Raft and gossip.
 pub(super) const PROTOCOL_VERSION: u16 = 1;
 
-/// The protocol version in the response to a peer whose release is too old to support [`StoreFormat::AUTOMATIC`]. The old server then logs a version mismatch, which is understandable. It would log a new rejection code only as unknown.
+/// The protocol version in the response to a peer whose release is too old to support
+/// [`StoreFormat::AUTOMATIC`]. The old server then logs a version mismatch, which is
+/// understandable. It would log a new rejection code only as unknown.
 pub(super) const VERSION_FOR_OUTDATED: u16 = 2;
 
 /// The longest body of a hello or a response in any version, in bytes.
@@ -47,16 +53,21 @@ pub(super) enum ConnectionPurpose {
     PushPull,
     /// A long-lived connection that carries gossip packets from the dialer.
     Tunnel,
-    /// A second link to the same peer, for urgent messages that must overtake the backlog of a busy link.
+    /// A second link to the same peer, for urgent messages that must overtake the backlog of a busy
+    /// link.
     UrgentLink,
 }
 
 impl ConnectionPurpose {
-    /// Returns whether a peer whose latest store format is `latest_format` is too old for this kind of connection.
+    /// Returns whether a peer whose latest store format is `latest_format` is too old for this kind
+    /// of connection.
     ///
-    /// Only links are rejected. If push-pulls were rejected too, this server would look unreachable to the old peer, whose recovery or bootstrap could then create a second cluster beside this one.
+    /// Only links are rejected. If push-pulls were rejected too, this server would look unreachable
+    /// to the old peer, whose recovery or bootstrap could then create a second cluster beside this
+    /// one.
     pub(super) fn is_too_old(self, latest_format: StoreFormat) -> bool {
-        matches!(self, ConnectionPurpose::Link | ConnectionPurpose::UrgentLink) && latest_format < StoreFormat::AUTOMATIC
+        matches!(self, ConnectionPurpose::Link | ConnectionPurpose::UrgentLink)
+            && latest_format < StoreFormat::AUTOMATIC
     }
 }
 
@@ -87,7 +98,8 @@ pub(super) struct HelloResponse {
     pub(super) node: NodeId,
     /// The latest store format that the acceptor supports.
     pub(super) latest_format: StoreFormat,
-    /// The member from whose data the acceptor's cluster was recovered. Present if and only if the rejection is [`HandshakeRejection::Fenced`].
+    /// The member from whose data the acceptor's cluster was recovered. Present if and only if the
+    /// rejection is [`HandshakeRejection::Fenced`].
     pub(super) predecessor: Option<PredecessorLog>,
 }
 
@@ -106,7 +118,8 @@ pub(super) enum HandshakeRejection {
     Busy = 5,
     /// The dialer presented the certificate of a client, not of a member.
     Certificate = 6,
-    /// The dialer's cluster has been replaced: a forced recovery has created the acceptor's cluster from the member that the dialer expects.
+    /// The dialer's cluster has been replaced: a forced recovery has created the acceptor's cluster
+    /// from the member that the dialer expects.
     Fenced = 7,
 }
 
@@ -145,7 +158,8 @@ impl PeerHello {
     /// Decodes the body of a connection's first frame.
     ///
     /// # Errors
-    /// When the frame is not a hello of this protocol version. Only [`HelloError::Version`] gets a response; for other errors, the acceptor just closes the connection.
+    /// When the frame is not a hello of this protocol version. Only [`HelloError::Version`] gets a
+    /// response; for other errors, the acceptor just closes the connection.
     pub(super) fn decode(mut bytes: &[u8]) -> Result<PeerHello, HelloError> {
         let version = decode_preamble(&mut bytes)?;
         if version != PROTOCOL_VERSION {
@@ -171,30 +185,43 @@ impl PeerHello {
 
     /// Checks whether the acceptor, server `node` of `cluster`, may serve this dialer.
     ///
-    /// A link carries Raft messages, so both ends must be in the same cluster. A new server discovers its cluster through gossip, so gossip connections are rejected only if the two ends are in different clusters.
+    /// A link carries Raft messages, so both ends must be in the same cluster. A new server
+    /// discovers its cluster through gossip, so gossip connections are rejected only if the two
+    /// ends are in different clusters.
     ///
     /// # Errors
     /// The rejection to send to the dialer.
-    pub(super) fn validate(&self, node: NodeId, cluster: Option<ClusterId>) -> Result<(), HandshakeRejection> {
+    pub(super) fn validate(
+        &self,
+        node: NodeId,
+        cluster: Option<ClusterId>,
+    ) -> Result<(), HandshakeRejection> {
         if self.to.is_some_and(|to| to != node) {
             return Err(HandshakeRejection::Node);
         }
         match (self.purpose, cluster, self.cluster) {
             (_, Some(ours), Some(theirs)) if ours != theirs => Err(HandshakeRejection::Cluster),
-            (_, Some(_), Some(_)) | (ConnectionPurpose::PushPull | ConnectionPurpose::Tunnel, _, _) => Ok(()),
-            (ConnectionPurpose::Link | ConnectionPurpose::UrgentLink, None, _) => Err(HandshakeRejection::NotMember),
-            (ConnectionPurpose::Link | ConnectionPurpose::UrgentLink, Some(_), None) => Err(HandshakeRejection::Cluster),
+            (_, Some(_), Some(_))
+            | (ConnectionPurpose::PushPull | ConnectionPurpose::Tunnel, _, _) => Ok(()),
+            (ConnectionPurpose::Link | ConnectionPurpose::UrgentLink, None, _) => {
+                Err(HandshakeRejection::NotMember)
+            }
+            (ConnectionPurpose::Link | ConnectionPurpose::UrgentLink, Some(_), None) => {
+                Err(HandshakeRejection::Cluster)
+            }
         }
     }
 
-    /// Describes the dialer if it is a member of a cluster other than `ours`, and asks for a link. Returns `None` otherwise.
+    /// Describes the dialer if it is a member of a cluster other than `ours`, and asks for a link.
+    /// Returns `None` otherwise.
     pub(super) fn foreign_dial(
         &self,
         ours: Option<ClusterId>,
         host: String,
     ) -> Option<ForeignDial> {
-        let cluster =
-            self.cluster.filter(|theirs| Some(*theirs) != ours && self.purpose == ConnectionPurpose::Link)?;
+        let cluster = self
+            .cluster
+            .filter(|theirs| Some(*theirs) != ours && self.purpose == ConnectionPurpose::Link)?;
         Some(ForeignDial { cluster, from: self.from, to: self.to?, host })
     }
 }
@@ -223,7 +250,9 @@ impl HelloResponse {
         let code = bytes.get_u8();
         let rejection = match code {
             0 => None,
-            _ => Some(HandshakeRejection::from_repr(code.into()).ok_or(HelloError::UnknownCode(code))?),
+            _ => Some(
+                HandshakeRejection::from_repr(code.into()).ok_or(HelloError::UnknownCode(code))?,
+            ),
         };
         let latest_format = StoreFormat(bytes.get_u8());
         let cluster = some_unless_zero(bytes.get_u64_le()).map(ClusterId);
@@ -237,7 +266,8 @@ impl HelloResponse {
         Ok(HelloResponse { rejection, version, cluster, node, latest_format, predecessor })
     }
 
-    /// Returns the acceptor's cluster, if that has replaced the dialer's cluster by a forced recovery.
+    /// Returns the acceptor's cluster, if that has replaced the dialer's cluster by a forced
+    /// recovery.
     pub(super) fn successor(&self) -> Option<SuccessorCluster> {
         Some(SuccessorCluster { cluster: self.cluster?, predecessor: self.predecessor? })
     }
@@ -249,7 +279,8 @@ impl HelloResponse {
                 "it speaks version {} of the peer protocol, this node version {PROTOCOL_VERSION}",
                 self.version
             ),
-            // Either server may have the only valid data, so the message must not advise deleting any.
+            // Either server may have the only valid data, so the message must not advise deleting
+            // any.
             HandshakeRejection::Cluster | HandshakeRejection::Fenced => match self.cluster {
                 Some(theirs) => format!(
                     "it belongs to another cluster, {theirs}; correct the address, or stop the \
@@ -260,7 +291,9 @@ impl HelloResponse {
             HandshakeRejection::Node => format!("its address now belongs to node {}", self.node),
             HandshakeRejection::NotMember => "it is not a member of a cluster yet".to_owned(),
             HandshakeRejection::Busy => "it serves as many peers as it may".to_owned(),
-            HandshakeRejection::Certificate => "this node needs the certificate of a member".to_owned(),
+            HandshakeRejection::Certificate => {
+                "this node needs the certificate of a member".to_owned()
+            }
         }
     }
 }
@@ -291,7 +324,11 @@ mod tests {
     const OURS: Option<ClusterId> = Some(ClusterId(7));
     const FOREIGN: Option<ClusterId> = Some(ClusterId(8));
 
-    fn hello(purpose: ConnectionPurpose, cluster: Option<ClusterId>, to: Option<NodeId>) -> PeerHello {
+    fn hello(
+        purpose: ConnectionPurpose,
+        cluster: Option<ClusterId>,
+        to: Option<NodeId>,
+    ) -> PeerHello {
         PeerHello { purpose, cluster, from: THEM, to, latest_format: StoreFormat::LATEST }
     }
 

@@ -1,4 +1,5 @@
-//! Pins the bytes of the handshake that released servers expect. Never change these bytes, or this release cannot connect to them.
+//! Pins the bytes of the handshake that released servers expect. Never change these bytes, or this
+//! release cannot connect to them.
 
 use super::*;
 use crate::rpc::peer::frame;
@@ -10,7 +11,12 @@ fn pin(code: u8, ids: &[u64]) -> Vec<u8> {
 
 #[test]
 fn a_hello_has_its_released_bytes() {
-    for purpose in [ConnectionPurpose::Link, ConnectionPurpose::PushPull, ConnectionPurpose::Tunnel, ConnectionPurpose::UrgentLink] {
+    for purpose in [
+        ConnectionPurpose::Link,
+        ConnectionPurpose::PushPull,
+        ConnectionPurpose::Tunnel,
+        ConnectionPurpose::UrgentLink,
+    ] {
         let code = match purpose {
             ConnectionPurpose::Link => 1,
             ConnectionPurpose::PushPull => 2,
@@ -41,9 +47,11 @@ fn a_response_has_its_released_bytes() {
         let cluster = Some(ClusterId(5));
         let node = NodeId(6);
         let latest = StoreFormat(4);
-        let predecessor = (code == 7).then(|| PredecessorLog { index: 8, ..PredecessorLog::default() });
+        let predecessor =
+            (code == 7).then(|| PredecessorLog { index: 8, ..PredecessorLog::default() });
         let mut bytes = BytesMut::new();
-        HelloResponse { rejection, version: 1, cluster, node, latest_format: latest, predecessor }.encode(&mut bytes);
+        HelloResponse { rejection, version: 1, cluster, node, latest_format: latest, predecessor }
+            .encode(&mut bytes);
         assert_eq!(
             bytes,
             [pin(code, &[5, 6]), predecessor.map_or(vec![], |_| vec![0x18, 8])].concat()

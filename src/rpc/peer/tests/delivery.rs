@@ -39,8 +39,12 @@ fn each_direction_has_a_link_of_its_own() {
         assert!(!b.send(A, b"too early"), "b has not dialed");
         b.link_to(A, &a).await;
         assert!(a.send(B, b"ping") && b.send(A, b"pong"));
-        until("both came", || !a.recorded.bodies().is_empty() && !b.recorded.bodies().is_empty()).await;
-        assert_eq!((a.recorded.bodies(), b.recorded.bodies()), (vec!["pong".into()], vec!["ping".into()]));
+        until("both came", || !a.recorded.bodies().is_empty() && !b.recorded.bodies().is_empty())
+            .await;
+        assert_eq!(
+            (a.recorded.bodies(), b.recorded.bodies()),
+            (vec!["pong".into()], vec!["ping".into()])
+        );
     });
 }
 
@@ -223,7 +227,8 @@ fn a_peer_that_does_not_read_uses_bounded_memory_and_does_not_block_others() {
         let _never_read = accept_raw_link(&listener, B).await;
         until("the link is up", || a.recorded.is_up(B)).await;
         let mebibyte = vec![1; 1 << 20];
-        // The size of the socket's buffer does not matter, because nothing is written until this task yields.
+        // The size of the socket's buffer does not matter, because nothing is written until this
+        // task yields.
         let taken = (0..1000).take_while(|_| a.send(B, &mebibyte)).count();
         assert!((32..=33).contains(&taken), "{taken} MiB were taken in one turn");
         assert!(a.recorded.is_up(B), "a slow peer is not a lost one");
@@ -240,7 +245,8 @@ fn keepalives_keep_an_idle_link_up_and_are_not_delivered() {
         let a = Node::member(A);
         let b = Node::member(B);
         a.link_to(B, &b).await;
-        // Wait until a second link without keepalives times out, which shows that more than the idle timeout has passed.
+        // Wait until a second link without keepalives times out, which shows that more than the
+        // idle timeout has passed.
         let silent = raw_link(C, &b).await;
         assert!(is_closed(&silent).await);
         assert!(a.recorded.is_up(B) && b.recorded.bodies().is_empty());
@@ -281,7 +287,8 @@ fn messages_sent_before_a_removal_or_a_shutdown_still_arrive() {
         a.transport.send_packet(c.target(), "leaving".into());
         a.transport.shutdown().await;
         assert!(!a.recorded.is_up(B) && !a.recorded.is_up(C));
-        until("all came", || b.recorded.bodies().len() == 1 && c.recorded.bodies().len() == 2).await;
+        until("all came", || b.recorded.bodies().len() == 1 && c.recorded.bodies().len() == 2)
+            .await;
         until("the packet came", || c.recorded.packets.borrow().len() == 1).await;
     });
 }

@@ -114,7 +114,8 @@ fn a_server_with_several_addresses_sends_from_that_of_the_route_while_it_has_it(
         };
 
         assert_eq!(source_at(&b).await, a.target());
-        // The kernel uses the first loopback address as the source for all of loopback, even if another one is closer to the destination.
+        // The kernel uses the first loopback address as the source for all of loopback, even if
+        // another one is closer to the destination.
         assert_eq!(source_at(&c).await, a.target());
         c.transport.send_packet(extra_addr.clone(), "ack".into());
         until("the answer came", || !a.recorded.packets.borrow().is_empty()).await;

@@ -28,7 +28,8 @@ fn a_rejected_dialer_learns_the_cause() {
         );
         assert_eq!(*outsider.recorded.named_by.borrow(), [CLUSTER], "a cluster knows its id");
         assert_eq!(
-            rejection_message((ConnectionPurpose::PushPull, Some(FOREIGN_CLUSTER), None), &member).await,
+            rejection_message((ConnectionPurpose::PushPull, Some(FOREIGN_CLUSTER), None), &member)
+                .await,
             "it belongs to another cluster, 0000000000000007; correct the address, or stop the \
              server that is in the wrong cluster"
         );
@@ -63,7 +64,8 @@ fn garbage_ends_its_own_connection_and_no_other() {
         let b = Node::member(B);
         a.link_to(B, &b).await;
 
-        let mut browser = StreamSocket::connect(&b.addr().into(), DEADLINE).await.expect("it listens");
+        let mut browser =
+            StreamSocket::connect(&b.addr().into(), DEADLINE).await.expect("it listens");
         browser.write_all(b"GET / HTTP/1.1\r\nHost: b\r\n\r\n").await.expect("it is read");
         assert_eq!(browser.read(&mut [0; 16]).await.unwrap_or(0), 0, "closed without an answer");
 
@@ -89,7 +91,8 @@ fn a_dialer_of_another_version_gets_the_version_in_the_rejection() {
     run(async {
         let b = Node::member(B);
         let stream = StreamSocket::connect(&b.addr().into(), DEADLINE).await.expect("it listens");
-        let connection = PeerConnection::new(MaybeTlsStream::plaintext(stream)).expect("it is connected");
+        let connection =
+            PeerConnection::new(MaybeTlsStream::plaintext(stream)).expect("it is connected");
         let hello = frame::build(|out| out.put_slice(b"MOKV\x63\x00 a hello of version 99"));
         connection.write_all(hello).await.expect("it is read");
         let answer = HelloResponse::decode(&connection.next_frame().await.expect("an answer"));
@@ -132,12 +135,16 @@ fn links_and_push_pulls_over_their_limits_are_rejected_and_open_links_stay_up() 
             others.push(raw_link(NodeId(1000 + id), &b).await);
         }
         let busy = "it serves as many peers as it may";
-        assert_eq!(rejection_message((ConnectionPurpose::Link, Some(CLUSTER), None), &b).await, busy);
+        assert_eq!(
+            rejection_message((ConnectionPurpose::Link, Some(CLUSTER), None), &b).await,
+            busy
+        );
 
         let mut idle_askers = Vec::new();
         for _ in 0..MAX_INBOUND_PUSH_PULLS {
             let requester = non_member(C, None);
-            let called = dial_peer(&requester, &b.target(), ConnectionPurpose::PushPull, None).await;
+            let called =
+                dial_peer(&requester, &b.target(), ConnectionPurpose::PushPull, None).await;
             idle_askers.push(called.expect("accepted"));
         }
         assert_eq!(rejection_message((ConnectionPurpose::PushPull, None, None), &b).await, busy);

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::connection::{PeerConnectionError, PeerConnection};
+use super::connection::{PeerConnection, PeerConnectionError};
 use super::dial::dial_peer;
-use super::hello::{HelloResponse, PeerHello, PROTOCOL_VERSION, ConnectionPurpose};
+use super::hello::{ConnectionPurpose, HelloResponse, PROTOCOL_VERSION, PeerHello};
 use super::local::LocalNode;
 use super::*;
 use crate::rpc::stream::{ListenerScheme, MaybeTlsStream};
-use crate::rpc::tls::{TlsContext, TlsConfig};
-use crate::runtime::{self, IoBackend, StreamListener, AsyncTimer, wait};
+use crate::rpc::tls::{TlsConfig, TlsContext};
+use crate::runtime::{self, AsyncTimer, IoBackend, StreamListener, wait};
 use crate::types::{
-    ClusterId, Command, Entry, EntryBuilder, EntryKind, ForeignDial, StoreFormat, Index, NodeId,
-    PredecessorLog, SuccessorCluster, Term, AdaptiveTiming,
+    AdaptiveTiming, ClusterId, Command, Entry, EntryBuilder, EntryKind, ForeignDial, Index, NodeId,
+    PredecessorLog, StoreFormat, SuccessorCluster, Term,
 };
 
 mod delivery;
@@ -61,7 +61,12 @@ struct RecordedEvents {
 
 impl RecordedEvents {
     fn is_up(&self, peer: NodeId) -> bool {
-        self.link_changes.borrow().iter().rev().find(|(id, _)| *id == peer).is_some_and(|(_, up)| *up)
+        self.link_changes
+            .borrow()
+            .iter()
+            .rev()
+            .find(|(id, _)| *id == peer)
+            .is_some_and(|(_, up)| *up)
     }
 
     fn bodies(&self) -> Vec<Bytes> {
@@ -208,7 +213,8 @@ pub(super) fn copied_frame(entries: &[Entry]) -> Vec<u8> {
     [&(body.len() as u32).to_le_bytes()[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat()
 }
 
-/// Sends more appends at once than a socket's buffers can hold, so that writes end in the middle of messages.
+/// Sends more appends at once than a socket's buffers can hold, so that writes end in the middle of
+/// messages.
 async fn exchange_large_appends(a: &Node, b: &Node) {
     a.link_to(b.id, b).await;
     let sizes = [1_000_000, 50, 4_095, 4_096, 70_001, 300, 16 << 10];
@@ -276,10 +282,15 @@ async fn raw_link(from: NodeId, to: &Node) -> Rc<PeerConnection> {
         .expect("accepted")
 }
 
-async fn rejection_message(hello: (ConnectionPurpose, Option<ClusterId>, Option<NodeId>), to: &Node) -> String {
+async fn rejection_message(
+    hello: (ConnectionPurpose, Option<ClusterId>, Option<NodeId>),
+    to: &Node,
+) -> String {
     let (purpose, cluster, wanted) = hello;
     match dial_peer(&non_member(C, cluster), &to.target(), purpose, wanted).await {
-        Err(PeerConnectionError::Rejected(cause) | PeerConnectionError::OtherCluster { cause, .. }) => cause,
+        Err(
+            PeerConnectionError::Rejected(cause) | PeerConnectionError::OtherCluster { cause, .. },
+        ) => cause,
         Err(other) => panic!("refused otherwise: {other}"),
         Ok(_) => panic!("not refused"),
     }
@@ -288,7 +299,8 @@ async fn rejection_message(hello: (ConnectionPurpose, Option<ClusterId>, Option<
 /// Accepts one link without a transport.
 async fn accept_raw_link(listener: &StreamListener, node: NodeId) -> Rc<PeerConnection> {
     let stream = listener.accept().await.expect("a dialer comes");
-    let connection = PeerConnection::new(MaybeTlsStream::plaintext(stream)).expect("it is connected");
+    let connection =
+        PeerConnection::new(MaybeTlsStream::plaintext(stream)).expect("it is connected");
     PeerHello::decode(&connection.next_frame().await.expect("a hello")).expect("of this protocol");
     let answer = HelloResponse {
         rejection: None,

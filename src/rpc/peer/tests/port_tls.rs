@@ -141,7 +141,8 @@ fn one_self_signed_certificate_serves_as_its_own_ca() {
         assert!(!connects(&TlsConfig { trusted_ca: own.cert.clone(), ..twin.clone() }, &own).await);
         assert!(!connects(&elsewhere, &elsewhere).await);
 
-        let rejection = |tls| TlsContext::load(tls, &[]).unwrap().rejection_by_peers(Some("127.0.0.1"));
+        let rejection =
+            |tls| TlsContext::load(tls, &[]).unwrap().rejection_by_peers(Some("127.0.0.1"));
         assert_eq!(rejection(own.clone()), None);
         assert!(rejection(elsewhere).unwrap().contains("add 127.0.0.1 to its subjectAltName"));
         let untrusted = rejection(TlsConfig { trusted_ca: own.cert, ..twin }).unwrap();

@@ -31,7 +31,11 @@ impl Files {
 }
 
 fn member(node: NodeId, tls: Option<&TlsConfig>) -> Node {
-    listening(node, tls, if tls.is_some() { ListenerScheme::Tls } else { ListenerScheme::Plaintext })
+    listening(
+        node,
+        tls,
+        if tls.is_some() { ListenerScheme::Tls } else { ListenerScheme::Plaintext },
+    )
 }
 
 fn listening(node: NodeId, tls: Option<&TlsConfig>, scheme: ListenerScheme) -> Node {
@@ -141,9 +145,13 @@ fn plaintext_members_are_reached_while_the_cluster_changes_to_tls() {
         let strict = member(A, tls);
         let plaintext = member(B, None);
         assert!(!refused(&strict, &plaintext).await.is_empty(), "it never falls back");
-        // Three stages of a rolling change to TLS: the other member is still plaintext, accepts both, or accepts only TLS.
-        for (of_b, scheme) in [(None, ListenerScheme::Plaintext), (tls, ListenerScheme::Either), (tls, ListenerScheme::Tls)]
-        {
+        // Three stages of a rolling change to TLS: the other member is still plaintext, accepts
+        // both, or accepts only TLS.
+        for (of_b, scheme) in [
+            (None, ListenerScheme::Plaintext),
+            (tls, ListenerScheme::Either),
+            (tls, ListenerScheme::Tls),
+        ] {
             let a = listening(A, tls, ListenerScheme::Either);
             let b = listening(B, of_b, scheme);
             a.link_to(B, &b).await;
@@ -151,7 +159,8 @@ fn plaintext_members_are_reached_while_the_cluster_changes_to_tls() {
             for (from, to) in [(&a, &b), (&b, &a)] {
                 from.transport.send_packet(to.target(), Bytes::from_static(b"news"));
                 let is_expected_packet = |(_, bytes): &(_, Bytes)| bytes == "news";
-                until("news came", || to.recorded.packets.borrow().iter().any(is_expected_packet)).await;
+                until("news came", || to.recorded.packets.borrow().iter().any(is_expected_packet))
+                    .await;
             }
         }
     });

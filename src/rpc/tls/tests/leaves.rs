@@ -1,4 +1,5 @@
-//! Tests leaf certificates of X.509 version 1 and with `CA:TRUE`, and checks that mökv accepts the same chains as Go.
+//! Tests leaf certificates of X.509 version 1 and with `CA:TRUE`, and checks that mökv accepts the
+//! same chains as Go.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -119,7 +120,8 @@ fn version_1_has_no_host_and_signs_no_other_certificate() {
     assert!(ca.outcome(&extended).unwrap_err().contains("version 3"));
 
     let holder = Issuer::new(draft("a", true, UNCHANGED), &ca.leaf_key);
-    let below = draft("b", false, UNCHANGED).signed_by(&KeyPair::generate().unwrap(), &holder).unwrap();
+    let below =
+        draft("b", false, UNCHANGED).signed_by(&KeyPair::generate().unwrap(), &holder).unwrap();
     let server = verifier(&[&ca.certificate]);
     let passes = |between| server.verify_client_cert(below.der(), &[between], IN_2025).is_ok();
     assert_eq!(ca.leaves(UNCHANGED).map(passes), [false, true]);
@@ -207,14 +209,14 @@ struct Case {
     kind: String,
     trusted: String,
     #[serde(rename = "shown")]
-presented: String,
+    presented: String,
     /// Empty for the certificate of a client.
     host: String,
     /// Go's error, or empty.
     #[serde(rename = "refusal")]
-go_error: String,
+    go_error: String,
     #[serde(rename = "is_damaged")]
-is_corrupt: bool,
+    is_corrupt: bool,
 }
 
 impl Case {

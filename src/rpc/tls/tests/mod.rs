@@ -72,10 +72,12 @@ fn chain(edits: &[Edit]) -> Vec<rcgen::Certificate> {
 fn verifier(trusted: &[&rcgen::Certificate]) -> ChainVerifier {
     let trusted_ca = NamedFile { flag: "--ca".into(), path: "ca".into() };
     let file: String = trusted.iter().map(|it| it.pem()).collect();
-    ChainVerifier::new(&TlsConfig { trusted_ca, ..TlsConfig::default() }, file.as_bytes(), &[]).unwrap()
+    ChainVerifier::new(&TlsConfig { trusted_ca, ..TlsConfig::default() }, file.as_bytes(), &[])
+        .unwrap()
 }
 
-/// Verifies the last certificate of `presented`. Returns the error message, which is empty if the certificate is accepted.
+/// Verifies the last certificate of `presented`. Returns the error message, which is empty if the
+/// certificate is accepted.
 fn verify_error(
     verifier: &ChainVerifier,
     presented: &[rcgen::Certificate],
@@ -88,7 +90,8 @@ fn verify_error(
     verified.err().map_or_default(|error| pem::explain(&error))
 }
 
-/// Asserts the result of verifying a chain whose first certificate is trusted, both as a server's and as a client's.
+/// Asserts the result of verifying a chain whose first certificate is trusted, both as a server's
+/// and as a client's.
 #[track_caller]
 fn assert_outcome(edits: &[Edit], expected: &str) {
     let chain = chain(edits);
@@ -165,13 +168,17 @@ fn the_constraints_of_a_ca_bind_all_below_it() {
     let chain = chain(&[|it| it.extended_key_usages = vec![Purpose::ServerAuth], UNCHANGED]);
     let verify_error = |usage| verify_error(&verifier(&[&chain[0]]), &chain[1..], usage, 2025);
     assert!(
-        verify_error(KeyUsage::Server).is_empty() && verify_error(KeyUsage::Client).contains("clientAuth")
+        verify_error(KeyUsage::Server).is_empty()
+            && verify_error(KeyUsage::Client).contains("clientAuth")
     );
 }
 
 #[test]
 fn a_rejection_of_what_go_accepts_says_how_to_sign_again() {
-    assert_outcome(&[UNCHANGED, |it| it.extended_key_usages = vec![Purpose::Any]], "with clientAuth");
+    assert_outcome(
+        &[UNCHANGED, |it| it.extended_key_usages = vec![Purpose::Any]],
+        "with clientAuth",
+    );
 }
 
 #[test]
@@ -189,14 +196,16 @@ fn a_ca_expires_while_it_is_in_use_unless_it_is_renewed() {
     let [old, renewed] =
         [EXPIRED, UNCHANGED].map(|it| draft("ca", true, it).self_signed(&key).unwrap());
     let issuer = Issuer::new(draft("ca", true, UNCHANGED), key);
-    let leaf = draft("a", false, UNCHANGED).signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
+    let leaf =
+        draft("a", false, UNCHANGED).signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
     let alone = verifier(&[&old]);
     let presented = [leaf];
     assert_eq!(verify_error(&alone, &presented, KeyUsage::Client, 2023), "");
     assert!(verify_error(&alone, &presented, KeyUsage::Client, 2025).contains("\"CN=ca\" expired"));
     for both in [[&old, &renewed], [&renewed, &old]] {
         assert_eq!(verify_error(&verifier(&both), &presented, KeyUsage::Client, 2025), "");
-        let [leaf, renewed] = [&presented[0], &renewed].map(|it| DecodedCertificate::parse(it.der()).unwrap());
+        let [leaf, renewed] =
+            [&presented[0], &renewed].map(|it| DecodedCertificate::parse(it.der()).unwrap());
         assert_eq!(verifier(&both).lifetime_of_issuer(&leaf), Some(renewed.lifetime()));
     }
 }
@@ -216,7 +225,10 @@ fn the_user_is_the_last_common_name_in_any_type_of_string() {
         params.distinguished_name.push(DnType::CommonName, "root");
         params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), last);
         let signed = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        assert_eq!(DecodedCertificate::parse(signed.der()).unwrap().common_name().as_deref(), expected);
+        assert_eq!(
+            DecodedCertificate::parse(signed.der()).unwrap().common_name().as_deref(),
+            expected
+        );
     }
 }
 

@@ -1,8 +1,12 @@
 //! Ends watches as compacted, and keeps their ids until the client cancels them.
 //!
-//! In etcd, such a watch exists until the client cancels it, and the cancellation gets a response. The Node.js library etcd3 waits for that response.
+//! In etcd, such a watch exists until the client cancels it, and the cancellation gets a response.
+//! The Node.js library etcd3 waits for that response.
 //!
-//! Some clients never cancel, so the number of kept ids is bounded. A stream keeps as many ids as it has ever had watches at once, because a restore ends all of them together. Each id retains [`ID_BYTES`] of its watch's budget, and is evicted if a new watch would not fit otherwise. The lowest id is evicted first, which for nearly all clients is the oldest.
+//! Some clients never cancel, so the number of kept ids is bounded. A stream keeps as many ids as
+//! it has ever had watches at once, because a restore ends all of them together. Each id retains
+//! [`ID_BYTES`] of its watch's budget, and is evicted if a new watch would not fit otherwise. The
+//! lowest id is evicted first, which for nearly all clients is the oldest.
 
 use super::{WatchStream, response};
 use crate::proto::etcdserverpb::WatchResponse;
@@ -11,12 +15,18 @@ use crate::types::Revision;
 
 /// The part of a watcher's memory budget that stays reserved until its watch id is released.
 pub(super) const ID_BYTES: usize = 32;
-/// A stream may keep this many ids of compacted watches, even if it has never had as many watches at once.
+/// A stream may keep this many ids of compacted watches, even if it has never had as many watches
+/// at once.
 const MIN_KEPT_IDS: usize = 64;
 
 impl WatchStream {
     /// Ends a watch that needs events from before revision `first`.
-    pub(super) fn end_as_compacted(&mut self, id: i64, first: Revision, cx: &mut HandlerContext<'_>) {
+    pub(super) fn end_as_compacted(
+        &mut self,
+        id: i64,
+        first: Revision,
+        cx: &mut HandlerContext<'_>,
+    ) {
         let Some(slot) = self.remove(id, cx) else { return };
         cx.watchers.compacted_count += 1;
         cx.shared.compacted_watches.borrow_mut().push(cx.watchers[slot].filter.clone());
@@ -36,7 +46,8 @@ impl WatchStream {
         });
     }
 
-    /// Reserves `bytes` for a new watch. If the budget is exhausted, evicts ids of compacted watches to free them. Returns false if that is not enough.
+    /// Reserves `bytes` for a new watch. If the budget is exhausted, evicts ids of compacted
+    /// watches to free them. Returns false if that is not enough.
     pub(super) fn reserve_memory(&mut self, bytes: usize) -> bool {
         let wanted_bytes = self.memory.amount() + bytes;
         if self.memory.resize(wanted_bytes) {

@@ -1,14 +1,22 @@
-//! Sends progress responses before a member ends a watch stream, so that idle watches can resume on another member.
+//! Sends progress responses before a member ends a watch stream, so that idle watches can resume on
+//! another member.
 //!
-//! A client resumes a watch after the last revision that it has received. If the watched keys have not changed for long, that revision is compacted. The next member then ends the watch, unless it can prove that the watch has missed nothing (`resuming.rs`), and its summary of deletes may be too coarse for that proof.
+//! A client resumes a watch after the last revision that it has received. If the watched keys have
+//! not changed for long, that revision is compacted. The next member then ends the watch, unless it
+//! can prove that the watch has missed nothing (`resuming.rs`), and its summary of deletes may be
+//! too coarse for that proof.
 //!
-//! So before this member ends a stream, each watch with that risk gets a progress response. The response has the watch's own id, because the Node.js library fails on -1. Other watches get none, because some programs read the first event of each response without checking that there is one.
+//! So before this member ends a stream, each watch with that risk gets a progress response. The
+//! response has the watch's own id, because the Node.js library fails on -1. Other watches get
+//! none, because some programs read the first event of each response without checking that there is
+//! one.
 //!
 //! ```text
 //!   the scan reaches the store ──> marks and wakes the watchers at risk ──> they read up to a fixed horizon ──> end
 //! ```
 //!
-//! A marked watcher reads like any other watcher. So it gets its unsent events first, and a progress response never skips an event.
+//! A marked watcher reads like any other watcher. So it gets its unsent events first, and a
+//! progress response never skips an event.
 
 use super::WatchStream;
 use crate::service::context::HandlerContext;
@@ -21,21 +29,24 @@ pub(super) struct WatchDrain {
     cause: Error,
     /// The store's revision when the drain began.
     revision: Revision,
-    /// The first revision at which a watch can safely resume on another member. Earlier revisions may be compacted by then.
+    /// The first revision at which a watch can safely resume on another member. Earlier revisions
+    /// may be compacted by then.
     first_safe: Revision,
     /// The id of the next watch to check for the risk of not resuming. `None` once all are checked.
     next_watch_id: Option<i64>,
 }
 
 impl WatchStream {
-    /// Begins to drain the stream. Returns false if no watch can need a progress response, so that the stream can end at once.
+    /// Begins to drain the stream. Returns false if no watch can need a progress response, so that
+    /// the stream can end at once.
     pub(super) fn start_drain(&mut self, cause: &Error, cx: &HandlerContext<'_>) -> bool {
         let first_safe = cx.replica.first_resumable_revision(cx.now_ms);
         if self.slots.is_empty() || first_safe <= Revision(1) || !cx.replica.has_caught_up() {
             return false;
         }
 
-        // Drop a pending progress request. The client repeats its unanswered requests on the next member.
+        // Drop a pending progress request. The client repeats its unanswered requests on the next
+        // member.
         self.progress_requested_at = None;
         self.drain = Some(Box::new(WatchDrain {
             cause: cause.clone(),
@@ -48,7 +59,8 @@ impl WatchStream {
 
     /// Marks the next watchers that need a progress response.
     ///
-    /// Returns true if earlier time slices have already visited all watchers. The caller must then stop advancing the horizon, or a busy watch would keep the stream open.
+    /// Returns true if earlier time slices have already visited all watchers. The caller must then
+    /// stop advancing the horizon, or a busy watch would keep the stream open.
     pub(super) fn continue_drain(&mut self, cx: &mut HandlerContext<'_>) -> bool {
         let drain = self.drain.as_deref().expect("the stream is parting");
         let WatchDrain { revision, next_watch_id, .. } = *drain;
@@ -56,7 +68,8 @@ impl WatchStream {
             return true;
         }
 
-        // Wait until the scan has reached the drain's revision. A stream without watches must not wait, because the scan runs only while there are watchers.
+        // Wait until the scan has reached the drain's revision. A stream without watches must not
+        // wait, because the scan runs only while there are watchers.
         if cx.watchers.scanned() < revision && !self.slots.is_empty() {
             return false;
         }
@@ -73,7 +86,8 @@ impl WatchStream {
         false
     }
 
-    /// Returns whether the stream is draining and `resumes_at` may soon be compacted, so that the watch needs a progress response.
+    /// Returns whether the stream is draining and `resumes_at` may soon be compacted, so that the
+    /// watch needs a progress response.
     pub(super) fn is_at_risk(&self, resumes_at: Revision) -> bool {
         self.drain.as_ref().is_some_and(|drain| resumes_at < drain.first_safe)
     }

@@ -1,13 +1,17 @@
 //! Handles `etcdserverpb.Watch`.
 //!
-//! In each time slice, a stream handles its client's requests, and its woken watchers read their events up to the stream's *horizon*. The horizon is the last revision that the scan for watchers has processed (`watchers.rs`). It stays fixed while a progress request is pending, so that the progress response names a revision that all watchers have reached and none has passed.
+//! In each time slice, a stream handles its client's requests, and its woken watchers read their
+//! events up to the stream's *horizon*. The horizon is the last revision that the scan for watchers
+//! has processed (`watchers.rs`). It stays fixed while a progress request is pending, so that the
+//! progress response names a revision that all watchers have reached and none has passed.
 //!
-//! The events of one revision form one message, whose length is sent first. So a large revision is read twice: once to measure it, and once to send it as fast as the client reads.
+//! The events of one revision form one message, whose length is sent first. So a large revision is
+//! read twice: once to measure it, and once to send it as fast as the client reads.
 
 mod compacted;
 mod drain;
-mod resuming;
 mod permissions;
+mod resuming;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,13 +20,17 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::service::admission::budget::BudgetPermit;
 use crate::service::call_id::SERVICE_EXECUTOR;
-use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::context::{
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+};
 use crate::service::error::{Error, OverloadCause};
 use crate::service::offload::OffloadedWatchers;
 use crate::service::response::{EncodeResponse, ResponseBatch, WatchChunk};
 use crate::service::watchers::{WatchState, WatcherSlot};
-use crate::store::{WorkBudget, EventCursor, StoreEvents, EventFilter, ResumeCheck, Store, StoreError};
-use crate::types::{StoreFormat, Revision};
+use crate::store::{
+    EventCursor, EventFilter, ResumeCheck, Store, StoreError, StoreEvents, WorkBudget,
+};
+use crate::types::{Revision, StoreFormat};
 use compacted::ID_BYTES;
 use drain::WatchDrain;
 use permissions::check_permission;
@@ -33,15 +41,19 @@ const NO_WATCH: i64 = -1;
 const WATCHER_BYTES: usize = 192;
 /// An upper bound for the size of a watch response without its events.
 pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 64;
-/// The assumed size of events in JSON, as a multiple of their size in protobuf. The real factor is lower for large values, and higher for deletes.
+/// The assumed size of events in JSON, as a multiple of their size in protobuf. The real factor is
+/// lower for large values, and higher for deletes.
 const JSON_SIZE_FACTOR: usize = 2;
 /// The largest message that gRPC's libraries accept.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_OVERHEAD_BYTES;
-/// The next revision of a watcher that must get no events, because it is about to be resumed or ended as compacted.
+/// The next revision of a watcher that must get no events, because it is about to be resumed or
+/// ended as compacted.
 const NEVER: Revision = Revision(i64::MAX as u64);
-/// No member lags this many revisions behind its cluster. A watch that starts further ahead indicates that the store was rolled back.
+/// No member lags this many revisions behind its cluster. A watch that starts further ahead
+/// indicates that the store was rolled back.
 const MAX_LAG: u64 = 1_000_000_000;
-/// No store ever reaches this revision. A client that starts a watch here or later deliberately asks for no events.
+/// No store ever reaches this revision. A client that starts a watch here or later deliberately
+/// asks for no events.
 const UNREACHABLE: Revision = Revision(1 << 53);
 
 pub(crate) fn watch(
@@ -90,11 +102,14 @@ struct WatchStream {
     compacted_ids: BTreeSet<i64>,
     /// The highest number of watches that the stream has had at once.
     peak_watch_count: usize,
-    /// The start revision and id of each watch that started beyond the horizon. No progress response is sent until the horizon has reached all of these revisions.
+    /// The start revision and id of each watch that started beyond the horizon. No progress
+    /// response is sent until the horizon has reached all of these revisions.
     future_starts: BTreeSet<(Revision, i64)>,
-    /// The watchers that start at a compacted revision, and are being checked for missed events. Each of them is in `ready` or woken.
+    /// The watchers that start at a compacted revision, and are being checked for missed events.
+    /// Each of them is in `ready` or woken.
     resume_checks: BTreeMap<WatcherSlot, ResumeCheck>,
-    /// The ids of the watches that cannot get their events, and will be ended as compacted at `expire_at_ms`.
+    /// The ids of the watches that cannot get their events, and will be ended as compacted at
+    /// `expire_at_ms`.
     expiring: BTreeSet<i64>,
     expire_at_ms: u64,
     memory: BudgetPermit,
@@ -102,30 +117,35 @@ struct WatchStream {
     ready: VecDeque<WatcherSlot>,
     /// The last revision whose events the watchers of this stream may read.
     horizon: Revision,
-    /// The store's revision when a pending progress request arrived. Later requests wait until it has its response.
+    /// The store's revision when a pending progress request arrived. Later requests wait until it
+    /// has its response.
     progress_requested_at: Option<Revision>,
     notify_at_ms: u64,
     /// During a round of periodic progress notifications, the id of the next watch to visit.
     notifying_from: Option<i64>,
     large: Option<Box<LargeRevision>>,
-    /// The memory that a JSON transport needs to gather the chunks of the current message. It is 0 for gRPC.
+    /// The memory that a JSON transport needs to gather the chunks of the current message. It is 0
+    /// for gRPC.
     gathered_bytes: usize,
     /// The number of responses since the stream began or was last offloaded to a worker.
     sent_response_count: usize,
     /// The version of the users and roles that the watches are checked against.
     auth_version: u64,
-    /// After a change of users or roles, the id of the next watch whose permission must be checked. Until all are checked, each watch is also checked before it reads events.
+    /// After a change of users or roles, the id of the next watch whose permission must be checked.
+    /// Until all are checked, each watch is also checked before it reads events.
     checking_from: Option<i64>,
     /// True if a watch was cancelled in this time slice because it lost its permission.
     has_revoked: bool,
-    /// The store's compacted revision when the stream began. After a later compaction, a client may fail to resume an idle watch, so the stream must not be ended needlessly.
+    /// The store's compacted revision when the stream began. After a later compaction, a client may
+    /// fail to resume an idle watch, so the stream must not be ended needlessly.
     initial_compacted: Revision,
     drain: Option<Box<WatchDrain>>,
     /// The next responses to send. They stay here while the call waits for their memory budget.
     pending: ResponseBatch<WatchChunk>,
 }
 
-/// The state of a revision whose events are too large for one time slice. The first ready watcher reads it, and the stream sends nothing else meanwhile.
+/// The state of a revision whose events are too large for one time slice. The first ready watcher
+/// reads it, and the stream sends nothing else meanwhile.
 struct LargeRevision {
     cursor: EventCursor,
     /// The total encoded size of the watcher's events in this revision.
@@ -135,7 +155,10 @@ struct LargeRevision {
 }
 
 impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
-    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<ResponseBatch<WatchChunk>>> {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<ResponseBatch<WatchChunk>>> {
         if self.pending.0.is_empty() {
             if self.large.is_none() || self.gathered_bytes == 0 {
                 self.gathered_bytes = 0;
@@ -146,9 +169,11 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
             self.run_slice(cx)?;
             if std::mem::take(&mut self.has_revoked)
                 && cx.state.drops_cancel_reasons
-                && (self.slots.is_empty() || cx.replica.store().compacted() == self.initial_compacted)
+                && (self.slots.is_empty()
+                    || cx.replica.store().compacted() == self.initial_compacted)
             {
-                // etcd's Go client would hide why the watch was cancelled. After this error it recreates all its watches, and does report the one that is rejected.
+                // etcd's Go client would hide why the watch was cancelled. After this error it
+                // recreates all its watches, and does report the one that is rejected.
                 return Err(Error::WatchRevoked.into());
             }
         }
@@ -158,7 +183,8 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
             if cx.state.copies_values {
                 cx.reserve(BudgetKind::EventBytes, bytes.max(self.gathered_bytes))?;
             } else if bytes > cx.shared.limits.small_response_bytes {
-                // Charge the copied bytes without waiting: the time slice produced only what fits the budget, or a small response.
+                // Charge the copied bytes without waiting: the time slice produced only what fits
+                // the budget, or a small response.
                 cx.state
                     .permit(BudgetKind::EventBytes, cx.shared)
                     .charge(bytes - self.pending.shared_bytes());
@@ -198,7 +224,8 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
     fn free_some(&mut self, max_items: usize, cx: &mut HandlerContext<'_>) -> bool {
         self.ready.extend(cx.watchers.take_woken(cx.id));
         for _ in 0..max_items {
-            // Remove the ready watchers first. Those that then remain in `slots` are parked, and can be removed directly.
+            // Remove the ready watchers first. Those that then remain in `slots` are parked, and
+            // can be removed directly.
             let Some(slot) = self.ready.pop_front().or(self.slots.values().next().copied()) else {
                 return true;
             };
@@ -217,9 +244,11 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
 }
 
 impl WatchStream {
-    /// Returns the wait for new events, which offloads a busy stream to the worker that has its connection.
+    /// Returns the wait for new events, which offloads a busy stream to the worker that has its
+    /// connection.
     ///
-    /// Offloading visits every watcher. It pays off only once the stream has sent more responses than it has watches, each of which had one for its creation.
+    /// Offloading visits every watcher. It pays off only once the stream has sent more responses
+    /// than it has watches, each of which had one for its creation.
     fn wait_or_offload(&mut self, cx: &mut HandlerContext<'_>) -> Suspend {
         if !self.expiring.is_empty() {
             return Suspend::WaitForEvent(Some(self.notify_at_ms.min(self.expire_at_ms)));
@@ -238,10 +267,14 @@ impl WatchStream {
         let offload = |(id, slot): (&i64, &WatcherSlot)| {
             (*id, cx.watchers[*slot].filter.clone(), cx.watchers.offload(*slot))
         };
-        Suspend::OffloadToWorker(OffloadedWatchers(self.slots.iter().map(offload).collect()), self.notify_at_ms)
+        Suspend::OffloadToWorker(
+            OffloadedWatchers(self.slots.iter().map(offload).collect()),
+            self.notify_at_ms,
+        )
     }
 
-    /// If a worker has just returned this stream, advances each watcher to where the worker stopped.
+    /// If a worker has just returned this stream, advances each watcher to where the worker
+    /// stopped.
     fn resume_after_offload(&self, cx: &mut HandlerContext<'_>) {
         let Some(returned) = cx.shared.offloaded.borrow_mut().take(cx.id) else { return };
         for (&slot, (next, last_sent)) in self.slots.values().zip(returned.watchers) {
@@ -256,9 +289,12 @@ impl WatchStream {
     /// Does one time slice of work, and appends its responses to `pending`.
     fn run_slice(&mut self, cx: &mut HandlerContext<'_>) -> Result<(), Error> {
         let limits = &cx.shared.limits;
-        // If the event budget is exhausted, produce only a small response. That needs no budget, so clients that do not read cannot block this stream.
-        let has_capacity =
-            cx.shared.budget(BudgetKind::EventBytes).has_capacity(cx.state.client, limits.chunk_bytes);
+        // If the event budget is exhausted, produce only a small response. That needs no budget, so
+        // clients that do not read cannot block this stream.
+        let has_capacity = cx
+            .shared
+            .budget(BudgetKind::EventBytes)
+            .has_capacity(cx.state.client, limits.chunk_bytes);
         let bytes = if has_capacity { limits.chunk_bytes } else { limits.small_response_bytes } / 2;
         let work_budget = &mut WorkBudget { visits: 4 * limits.keys_per_slice, bytes };
 
@@ -316,7 +352,9 @@ impl WatchStream {
                 Some(RequestUnion::CancelRequest(request)) => {
                     self.cancel(request.watch_id, String::new(), cx)
                 }
-                Some(RequestUnion::ProgressRequest(_)) => self.progress_requested_at = Some(revision),
+                Some(RequestUnion::ProgressRequest(_)) => {
+                    self.progress_requested_at = Some(revision)
+                }
                 None => return self.requests.shrink_to_fit(),
             }
             work_budget.spend(4, RESPONSE_OVERHEAD_BYTES);
@@ -324,7 +362,11 @@ impl WatchStream {
     }
 
     /// Creates a watch, or returns the reason for rejecting it.
-    fn create(&mut self, request: &WatchCreateRequest, cx: &mut HandlerContext<'_>) -> Result<(), String> {
+    fn create(
+        &mut self,
+        request: &WatchCreateRequest,
+        cx: &mut HandlerContext<'_>,
+    ) -> Result<(), String> {
         let store = cx.replica.store();
         let start = u64::try_from(request.start_revision)
             .map(Revision)
@@ -375,7 +417,8 @@ impl WatchStream {
 
         self.slots.insert(id, slot);
         self.peak_watch_count = self.peak_watch_count.max(self.slots.len());
-        // Unlike in etcd, a client may reuse the id of a watch that ended as compacted without cancelling it first.
+        // Unlike in etcd, a client may reuse the id of a watch that ended as compacted without
+        // cancelling it first.
         if self.compacted_ids.remove(&id) {
             self.free_memory(ID_BYTES);
         }
@@ -390,7 +433,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Returns the next unused watch id. Skips the ids of watches that ended as compacted, because the client may still cancel those.
+    /// Returns the next unused watch id. Skips the ids of watches that ended as compacted, because
+    /// the client may still cancel those.
     fn choose_id(&mut self) -> i64 {
         let mut id = self.next_id;
         let mut open = self.slots.range(id..).map(|(id, _)| *id).peekable();
@@ -402,8 +446,13 @@ impl WatchStream {
         id
     }
 
-    /// Returns as many watches as one time slice visits, starting at the id `from`, and the id at which to continue.
-    fn page(&self, from: Option<i64>, cx: &HandlerContext<'_>) -> (Vec<(i64, WatcherSlot)>, Option<i64>) {
+    /// Returns as many watches as one time slice visits, starting at the id `from`, and the id at
+    /// which to continue.
+    fn page(
+        &self,
+        from: Option<i64>,
+        cx: &HandlerContext<'_>,
+    ) -> (Vec<(i64, WatcherSlot)>, Option<i64>) {
         let Some(from) = from else { return (Vec::new(), None) };
         let mut rest = self.slots.range(from..).map(|(id, slot)| (*id, *slot));
         let page = rest.by_ref().take(cx.shared.limits.keys_per_slice.div_ceil(4)).collect();
@@ -421,7 +470,8 @@ impl WatchStream {
         self.send(WatchResponse { canceled: true, cancel_reason, ..head });
     }
 
-    /// Removes a watch from the stream and returns its slot. The watcher is marked as cancelled and woken, and `read` frees it later.
+    /// Removes a watch from the stream and returns its slot. The watcher is marked as cancelled and
+    /// woken, and `read` frees it later.
     fn remove(&mut self, id: i64, cx: &mut HandlerContext<'_>) -> Option<WatcherSlot> {
         let slot = self.slots.remove(&id)?;
         self.future_starts.remove(&(cx.watchers[slot].state.start, id));
@@ -431,14 +481,21 @@ impl WatchStream {
         Some(slot)
     }
 
-    /// Reads the next events of a ready watcher into a response, or frees the watcher if it was cancelled.
-    fn read(&mut self, slot: WatcherSlot, work_budget: &mut WorkBudget, cx: &mut HandlerContext<'_>) {
+    /// Reads the next events of a ready watcher into a response, or frees the watcher if it was
+    /// cancelled.
+    fn read(
+        &mut self,
+        slot: WatcherSlot,
+        work_budget: &mut WorkBudget,
+        cx: &mut HandlerContext<'_>,
+    ) {
         work_budget.spend(4, 0);
         if self.checking_from.is_some() {
             self.cancel_if_forbidden(slot, cx);
         }
 
-        let WatchState { id, start, is_cancelled, needs_progress: owes_progress, .. } = cx.watchers[slot].state;
+        let WatchState { id, start, is_cancelled, needs_progress: owes_progress, .. } =
+            cx.watchers[slot].state;
         if is_cancelled {
             self.resume_checks.remove(&slot);
             return self.free_memory(memory_bytes(&cx.watchers.remove(slot)) - ID_BYTES);
@@ -452,7 +509,8 @@ impl WatchStream {
         let Ok(events) =
             store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, work_budget)
         else {
-            // The events are gone, because the client was too slow or a snapshot has replaced the store.
+            // The events are gone, because the client was too slow or a snapshot has replaced the
+            // store.
             self.ready.push_front(slot);
             if !self.begin_resuming(slot, cursor.revision, cx) {
                 self.end_as_compacted(id, cx.replica.store().first_event(), cx);
@@ -461,7 +519,9 @@ impl WatchStream {
         };
 
         if cursor.offset > 0 {
-            // The work budget ran out within a revision. If this time slice has produced no other response, the revision counts as large, and is sent in chunks. Otherwise try again in the next slice.
+            // The work budget ran out within a revision. If this time slice has produced no other
+            // response, the revision counts as large, and is sent in chunks. Otherwise try again in
+            // the next slice.
             let large = LargeRevision {
                 cursor: EventCursor::at(cursor.revision),
                 len_bytes: 0,
@@ -483,7 +543,8 @@ impl WatchStream {
                 }
             }
 
-            // While the stream drains, even the last event may be too old to resume from. The watcher then reads again, to send a progress response.
+            // While the stream drains, even the last event may be too old to resume from. The
+            // watcher then reads again, to send a progress response.
             must_read_again = !events.is_empty() && self.is_at_risk(state.resumes_at);
             state.needs_progress = must_read_again;
             work_budget.spend(0, RESPONSE_OVERHEAD_BYTES);
@@ -498,7 +559,8 @@ impl WatchStream {
         }
     }
 
-    /// Continues with a large revision: first measures its events, and then sends them as one message in chunks, or as etcd's fragments if the watch accepts those.
+    /// Continues with a large revision: first measures its events, and then sends them as one
+    /// message in chunks, or as etcd's fragments if the watch accepts those.
     fn continue_large(
         &mut self,
         mut large: Box<LargeRevision>,
@@ -515,7 +577,8 @@ impl WatchStream {
             work_budget,
         ) {
             Ok(events) => WatchChunk::new(events),
-            // The events are gone, but nothing was sent yet. The watcher's next read ends the watch as compacted.
+            // The events are gone, but nothing was sent yet. The watcher's next read ends the watch
+            // as compacted.
             Err(_) if large.sent_bytes.is_none() => return Ok(()),
             Err(_) => return Err(Error::ReadEnded),
         };
@@ -537,7 +600,9 @@ impl WatchStream {
             _ if watcher.state.accepts_fragments
                 && large.len_bytes > cx.shared.limits.txn.bytes =>
             {
-                self.pending.0.push(part.with_head(WatchResponse { fragment: later_bytes > 0, ..head }, 0));
+                self.pending
+                    .0
+                    .push(part.with_head(WatchResponse { fragment: later_bytes > 0, ..head }, 0));
             }
             _ if large.len_bytes > MAX_MESSAGE_BYTES => {
                 return Err(StoreError::LargeResponse.into());
@@ -563,7 +628,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Continues the periodic progress notifications: wakes the next watchers that requested them and have had no event since the previous round.
+    /// Continues the periodic progress notifications: wakes the next watchers that requested them
+    /// and have had no event since the previous round.
     fn notify_idle(&mut self, cx: &mut HandlerContext<'_>) {
         if cx.now_ms >= self.notify_at_ms && self.notifying_from.is_none() {
             self.notify_at_ms = cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms);
@@ -580,7 +646,9 @@ impl WatchStream {
         }
     }
 
-    /// Responds to a pending progress request once all watchers have reached the horizon. As in etcd, a stream gets no response if it has no watches, or has a watch that starts at a future revision.
+    /// Responds to a pending progress request once all watchers have reached the horizon. As in
+    /// etcd, a stream gets no response if it has no watches, or has a watch that starts at a future
+    /// revision.
     fn respond_to_progress_request(&mut self, cx: &HandlerContext<'_>) {
         let is_due = |asked: &mut Revision| {
             self.slots.is_empty()
@@ -599,9 +667,11 @@ impl WatchStream {
     }
 }
 
-/// Returns whether a watch starts so far ahead of the store that an operator must have replaced the data by an earlier state. Such a watch would stay silent forever, so it is ended as compacted.
+/// Returns whether a watch starts so far ahead of the store that an operator must have replaced the
+/// data by an earlier state. Such a watch would stay silent forever, so it is ended as compacted.
 ///
-/// Returns false if the store has no key in the watched range. The store may then have come back empty by accident, and leaving the watch open lets its client keep its copy of the keys.
+/// Returns false if the store has no key in the watched range. The store may then have come back
+/// empty by accident, and leaving the watch open lets its client keep its copy of the keys.
 fn is_rolled_back(store: &Store, filter: &EventFilter, start: Revision) -> bool {
     start.0 > store.revision().0 + MAX_LAG && start < UNREACHABLE && store.has_key_in(filter)
 }
@@ -610,7 +680,8 @@ fn response(watch_id: i64, revision: Revision, cx: &HandlerContext<'_>) -> Watch
     WatchResponse { header: Some(cx.header_at(revision)), watch_id, ..WatchResponse::default() }
 }
 
-/// Returns an empty permit of the memory budget for watches. It is charged to the connection, so that a connection that leaks watches leaves capacity for other connections from its address.
+/// Returns an empty permit of the memory budget for watches. It is charged to the connection, so
+/// that a connection that leaks watches leaves capacity for other connections from its address.
 pub(super) fn memory_permit(cx: &HandlerContext<'_>) -> BudgetPermit {
     cx.shared.watch_memory.for_connection(cx.state.port.into()).permit(cx.state.client)
 }

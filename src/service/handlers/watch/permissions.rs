@@ -1,13 +1,15 @@
-//! Checks the permission of each watch, at its creation and after each change of the users or roles.
+//! Checks the permission of each watch, at its creation and after each change of the users or
+//! roles.
 
 use super::WatchStream;
 use crate::service::context::HandlerContext;
 use crate::service::error::{ApiFamily, Error};
-use crate::service::watchers::{WatcherSlot, KeyWatcher};
+use crate::service::watchers::{KeyWatcher, WatcherSlot};
 use crate::store::{EventFilter, KeyAccess};
 
 impl WatchStream {
-    /// After a change of users or roles, checks the next watches, and cancels those that have lost their permission.
+    /// After a change of users or roles, checks the next watches, and cancels those that have lost
+    /// their permission.
     pub(super) fn cancel_forbidden(&mut self, cx: &mut HandlerContext<'_>) {
         let version = cx.replica.store().auth().version();
         if std::mem::replace(&mut self.auth_version, version) != version {
@@ -29,9 +31,15 @@ impl WatchStream {
     }
 }
 
-/// Checks that the caller may read the watched range. On failure, records the rejection and returns the cancel reason in etcd's wording.
-pub(super) fn check_permission(filter: &EventFilter, cx: &HandlerContext<'_>) -> Result<(), String> {
-    let checked = cx.permissions().and_then(|permissions| permissions.check(KeyAccess::Read, &filter.key, &filter.range_end));
+/// Checks that the caller may read the watched range. On failure, records the rejection and returns
+/// the cancel reason in etcd's wording.
+pub(super) fn check_permission(
+    filter: &EventFilter,
+    cx: &HandlerContext<'_>,
+) -> Result<(), String> {
+    let checked = cx
+        .permissions()
+        .and_then(|permissions| permissions.check(KeyAccess::Read, &filter.key, &filter.range_end));
     checked.map_err(|error| {
         cx.shared.rejected_watches.borrow_mut().push((filter.clone(), error.into()));
         let status = Error::from(error).status(ApiFamily::Etcd);

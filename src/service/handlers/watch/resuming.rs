@@ -1,25 +1,37 @@
-//! Lets a watch continue from a compacted revision if the store can prove that it has missed no event (`store/read/watch_resume.rs`). Otherwise the watch ends as compacted.
+//! Lets a watch continue from a compacted revision if the store can prove that it has missed no
+//! event (`store/read/watch_resume.rs`). Otherwise the watch ends as compacted.
 //!
-//! The check shares time slices with the other watchers of its stream, and its watcher stays in the ready queue meanwhile. So until the check is done, the watch gets no progress response. Its stream also responds to no progress request, is not offloaded, and does not finish draining.
+//! The check shares time slices with the other watchers of its stream, and its watcher stays in the
+//! ready queue meanwhile. So until the check is done, the watch gets no progress response. Its
+//! stream also responds to no progress request, is not offloaded, and does not finish draining.
 
 use super::{NEVER, RESPONSE_OVERHEAD_BYTES, WatchStream, response};
 use crate::service::context::HandlerContext;
 use crate::service::response::WatchChunk;
 use crate::service::watchers::WatcherSlot;
-use crate::store::{WorkBudget, StoreEvent, StoreEvents, ResumeOutcome};
+use crate::store::{ResumeOutcome, StoreEvent, StoreEvents, WorkBudget};
 use crate::types::Revision;
 
-/// As in etcd, watches that start at a compacted revision are ended only at this interval. The delay paces clients that retry immediately.
+/// As in etcd, watches that start at a compacted revision are ended only at this interval. The
+/// delay paces clients that retry immediately.
 const EXPIRY_INTERVAL_MS: u64 = 100;
 
 impl WatchStream {
-    /// Begins to check whether a watcher has missed events since the compacted revision `start`. Returns false if that cannot be checked, and the watch must end as compacted.
-    pub(super) fn begin_resuming(&mut self, slot: WatcherSlot, start: Revision, cx: &HandlerContext<'_>) -> bool {
-        let check = cx.replica.store().begin_resume_check(start).filter(|_| !cx.state.checks_lineage);
+    /// Begins to check whether a watcher has missed events since the compacted revision `start`.
+    /// Returns false if that cannot be checked, and the watch must end as compacted.
+    pub(super) fn begin_resuming(
+        &mut self,
+        slot: WatcherSlot,
+        start: Revision,
+        cx: &HandlerContext<'_>,
+    ) -> bool {
+        let check =
+            cx.replica.store().begin_resume_check(start).filter(|_| !cx.state.checks_lineage);
         check.map(|check| self.resume_checks.insert(slot, check)).is_some()
     }
 
-    /// Continues the check of a watcher that starts at a compacted revision. Once it is complete, resumes the watcher or schedules its end.
+    /// Continues the check of a watcher that starts at a compacted revision. Once it is complete,
+    /// resumes the watcher or schedules its end.
     pub(super) fn continue_resuming(
         &mut self,
         slot: WatcherSlot,
@@ -27,22 +39,28 @@ impl WatchStream {
         cx: &mut HandlerContext<'_>,
     ) {
         let check = self.resume_checks.get_mut(&slot).expect("the watcher is being checked");
-        let outcome = cx.replica.store().advance_resume_check(check, &cx.watchers[slot].filter, work_budget);
+        let outcome =
+            cx.replica.store().advance_resume_check(check, &cx.watchers[slot].filter, work_budget);
         self.ready.push_back(slot);
         let Some(outcome) = outcome else { return };
         self.resume_checks.remove(&slot);
 
         match outcome {
             ResumeOutcome::At { next, put: None } => cx.watchers.advance(slot, next),
-            // The watch gets the put at its start revision as an event, unless that would take the watcher past the stream's horizon.
-            ResumeOutcome::At { next, put: Some(version) } if version.revision() <= self.horizon => {
+            // The watch gets the put at its start revision as an event, unless that would take the
+            // watcher past the stream's horizon.
+            ResumeOutcome::At { next, put: Some(version) }
+                if version.revision() <= self.horizon =>
+            {
                 let state = &mut cx.watchers[slot].state;
                 state.record_events(version.revision());
                 let head = response(state.id, version.revision(), cx);
 
                 let event = StoreEvent { version, previous: None };
                 work_budget.spend(0, RESPONSE_OVERHEAD_BYTES + event.max_bytes());
-                self.pending.0.push(WatchChunk::new(StoreEvents::from_iter([event])).with_head(head, 0));
+                self.pending
+                    .0
+                    .push(WatchChunk::new(StoreEvents::from_iter([event])).with_head(head, 0));
                 cx.watchers.advance(slot, next);
             }
             ResumeOutcome::At { .. } | ResumeOutcome::Missed => {
@@ -52,7 +70,8 @@ impl WatchStream {
         }
     }
 
-    /// Schedules a watch to end as compacted at the next interval. The watcher's next revision must be [`NEVER`], so that it gets no events until then.
+    /// Schedules a watch to end as compacted at the next interval. The watcher's next revision must
+    /// be [`NEVER`], so that it gets no events until then.
     pub(super) fn schedule_expiry(&mut self, slot: WatcherSlot, cx: &mut HandlerContext<'_>) {
         if self.expiring.is_empty() {
             self.expire_at_ms = (cx.now_ms + 1).next_multiple_of(EXPIRY_INTERVAL_MS);
@@ -64,13 +83,19 @@ impl WatchStream {
 
     /// Ends the watches that are scheduled to end as compacted, if they are due.
     ///
-    /// A pending progress request makes them due at once. If its response came first, their clients could resume after the lost events without noticing the gap.
-    pub(super) fn end_expired(&mut self, work_budget: &mut WorkBudget, cx: &mut HandlerContext<'_>) {
+    /// A pending progress request makes them due at once. If its response came first, their clients
+    /// could resume after the lost events without noticing the gap.
+    pub(super) fn end_expired(
+        &mut self,
+        work_budget: &mut WorkBudget,
+        cx: &mut HandlerContext<'_>,
+    ) {
         while (cx.now_ms >= self.expire_at_ms || self.progress_requested_at.is_some())
             && !work_budget.is_spent()
             && let Some(id) = self.expiring.pop_first()
         {
-            // Report at least revision 1, because clients take 0 to mean no compaction. A store that was rolled back may never have been compacted.
+            // Report at least revision 1, because clients take 0 to mean no compaction. A store
+            // that was rolled back may never have been compacted.
             let first = cx.replica.store().first_event().max(Revision(1));
             self.end_as_compacted(id, first, cx);
             work_budget.spend(4, RESPONSE_OVERHEAD_BYTES);

@@ -1,8 +1,9 @@
-//! One chunk of the sorted index: up to a few hundred adjacent keys, with flags that mark the tombstones.
+//! One chunk of the sorted index: up to a few hundred adjacent keys, with flags that mark the
+//! tombstones.
 
 use std::ops::Range;
 
-use super::{GROWTH_KEYS, SmallKey, MAX_CHUNK_KEYS};
+use super::{GROWTH_KEYS, MAX_CHUNK_KEYS, SmallKey};
 use crate::store::Version;
 use crate::store::index::key_hints::KeyHints;
 use crate::types::Revision;
@@ -13,9 +14,11 @@ pub(super) struct IndexChunk {
     pub(super) versions: Vec<Version>,
     /// The number of versions that are not tombstones.
     pub(super) live: usize,
-    /// True at the position of each tombstone. It may be shorter than `versions`; missing entries mean false.
+    /// True at the position of each tombstone. It may be shorter than `versions`; missing entries
+    /// mean false.
     pub(super) deleted: Vec<bool>,
-    /// No key in the chunk was created or deleted after this revision, so `live` is valid for it and for all later revisions.
+    /// No key in the chunk was created or deleted after this revision, so `live` is valid for it
+    /// and for all later revisions.
     pub(super) live_since: Revision,
     /// No key in the chunk was put after this revision.
     pub(super) last_put: Revision,
@@ -25,7 +28,8 @@ pub(super) struct IndexChunk {
 }
 
 impl IndexChunk {
-    /// Creates a chunk from sorted versions, each paired with its tombstone flag. No version may be later than `revision`.
+    /// Creates a chunk from sorted versions, each paired with its tombstone flag. No version may be
+    /// later than `revision`.
     pub(super) fn new(
         versions: impl Iterator<Item = (Version, bool)>,
         revision: Revision,
@@ -41,7 +45,9 @@ impl IndexChunk {
         IndexChunk { versions, live, deleted, live_since, last_put, hints, section }
     }
 
-    /// Moves the upper half of the versions to a new chunk, and returns that chunk with its lower bound. If the last key was just appended to the end of the index, only that key moves, so that ascending inserts leave full chunks.
+    /// Moves the upper half of the versions to a new chunk, and returns that chunk with its lower
+    /// bound. If the last key was just appended to the end of the index, only that key moves, so
+    /// that ascending inserts leave full chunks.
     pub(super) fn split(&mut self, is_appended: bool) -> (SmallKey, IndexChunk) {
         let count = self.versions.len();
         debug_assert!(count >= 2, "both halves need a key");
@@ -83,7 +89,9 @@ impl IndexChunk {
         self.deleted[position] = is_deleted;
     }
 
-    /// Returns the versions at the positions in `part`. If no key was created or deleted after `revision`, tombstones are skipped. The chunk's last version is never skipped, so that the reader can pause there.
+    /// Returns the versions at the positions in `part`. If no key was created or deleted after
+    /// `revision`, tombstones are skipped. The chunk's last version is never skipped, so that the
+    /// reader can pause there.
     pub(super) fn versions_in(
         &self,
         part: Range<usize>,
@@ -91,8 +99,10 @@ impl IndexChunk {
     ) -> impl DoubleEndedIterator<Item = &Version> {
         let last = self.versions.len().saturating_sub(1);
         let flags_are_valid = self.live_since <= revision;
-        let skipped = if flags_are_valid { &self.deleted[..last.min(self.deleted.len())] } else { &[] };
-        let first = if flags_are_valid && self.live == 0 { part.start.max(last) } else { part.start };
+        let skipped =
+            if flags_are_valid { &self.deleted[..last.min(self.deleted.len())] } else { &[] };
+        let first =
+            if flags_are_valid && self.live == 0 { part.start.max(last) } else { part.start };
         (first..part.end).filter(|at| skipped.get(*at) != Some(&true)).map(|at| &self.versions[at])
     }
 
@@ -116,7 +126,8 @@ impl IndexChunk {
         self.versions.partition_point(|version| version.key() < key)
     }
 
-    /// Returns the position of the first key at or after `key`, searching from position `from`. The search is exponential, so it loads few keys if the result is close.
+    /// Returns the position of the first key at or after `key`, searching from position `from`. The
+    /// search is exponential, so it loads few keys if the result is close.
     pub(super) fn lower_bound_near(&self, from: usize, key: &[u8]) -> usize {
         let later = &self.versions[from..];
         let is_before = |version: &Version| version.key() < key;

@@ -1,6 +1,8 @@
-//! The sorted index: keeps the newest version of every key in key order, for range reads and counts.
+//! The sorted index: keeps the newest version of every key in key order, for range reads and
+//! counts.
 //!
-//! The versions are stored in chunks of a few hundred, each with its number of live (not deleted) keys:
+//! The versions are stored in chunks of a few hundred, each with its number of live (not deleted)
+//! keys:
 //!
 //! ```text
 //!   ""  -> [ a  b  d  f ]  4 live        A count adds up a whole chunk in one step, and a
@@ -8,7 +10,10 @@
 //!   "m" -> [ m  q  z ]     3 live
 //! ```
 //!
-//! A deleted key keeps its tombstone in the index until the delete is compacted, because reads at earlier revisions must still find the key. Each chunk flags its tombstones, so that a read at the current revision skips them without loading them. A second map lists only the chunks with live keys, so that such a read skips chunks of tombstones entirely.
+//! A deleted key keeps its tombstone in the index until the delete is compacted, because reads at
+//! earlier revisions must still find the key. Each chunk flags its tombstones, so that a read at
+//! the current revision skips them without loading them. A second map lists only the chunks with
+//! live keys, so that such a read skips chunks of tombstones entirely.
 
 mod chunk;
 mod sections;
@@ -28,7 +33,8 @@ use sections::IndexSection;
 
 /// The maximum number of keys in a chunk. An insert moves half of them on average.
 const MAX_CHUNK_KEYS: usize = 256;
-/// Two adjacent chunks are merged if together they have at most this many keys. The margin keeps the result from being split again soon.
+/// Two adjacent chunks are merged if together they have at most this many keys. The margin keeps
+/// the result from being split again soon.
 const MAX_MERGED_KEYS: usize = MAX_CHUNK_KEYS / 2;
 /// The number of keys by which the capacity of a full chunk grows.
 pub(super) const GROWTH_KEYS: usize = 32;
@@ -36,7 +42,8 @@ pub(super) const GROWTH_KEYS: usize = 32;
 /// An owned key that is stored inline if it is short.
 pub(in crate::store) type SmallKey = SmallVec<u8, 16>;
 
-/// The chunk number and the position at which a key was last found in the sorted index. The key may have moved since, so the hint must be verified.
+/// The chunk number and the position at which a key was last found in the sorted index. The key may
+/// have moved since, so the hint must be verified.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::store) struct PositionHint(u32);
 
@@ -49,19 +56,23 @@ impl PositionHint {
 /// The newest version of every key, including tombstones, in key order.
 #[derive(Debug)]
 pub(in crate::store) struct SortedIndex {
-    /// Maps a lower bound of each chunk's keys to the chunk's number. The first bound is the empty key.
+    /// Maps a lower bound of each chunk's keys to the chunk's number. The first bound is the empty
+    /// key.
     bounds: BTreeMap<SmallKey, usize>,
     /// The subset of `bounds` for the chunks that have at least one live key.
     live_bounds: BTreeMap<SmallKey, usize>,
-    /// From this revision on, the chunks missing from `live_bounds` have had no live key. Reads at earlier revisions must use `bounds`.
+    /// From this revision on, the chunks missing from `live_bounds` have had no live key. Reads at
+    /// earlier revisions must use `bounds`.
     emptied_at: Revision,
     chunks: Slab<IndexChunk>,
-    /// Maps the bound of each section's first chunk to the section's number. A section is a run of adjacent chunks.
+    /// Maps the bound of each section's first chunk to the section's number. A section is a run of
+    /// adjacent chunks.
     section_bounds: BTreeMap<SmallKey, usize>,
     sections: Slab<IndexSection>,
     /// The number of the chunk that received the last insert.
     last_insert_chunk: usize,
-    /// Measures how randomly the recent inserts were spread over the chunks. See [`scatter`](SortedIndex::scatter).
+    /// Measures how randomly the recent inserts were spread over the chunks. See
+    /// [`scatter`](SortedIndex::scatter).
     scatter: usize,
 }
 
@@ -85,7 +96,9 @@ impl Default for SortedIndex {
 }
 
 impl SortedIndex {
-    /// Returns a score for how scattered the recent inserts were. It rises by one when a key goes to a different chunk than the previous key, and falls by one otherwise. Scattered inserts cause many cache misses, so a high score means that one bulk sort would be faster.
+    /// Returns a score for how scattered the recent inserts were. It rises by one when a key goes
+    /// to a different chunk than the previous key, and falls by one otherwise. Scattered inserts
+    /// cause many cache misses, so a high score means that one bulk sort would be faster.
     pub(super) fn scatter(&self) -> usize {
         self.scatter
     }
@@ -146,7 +159,9 @@ impl SortedIndex {
         }
     }
 
-    /// Appends sorted versions whose keys are greater than all keys in the index. The caller supplies each version's tombstone flag and an upper bound `revision` on their revisions, so that the versions need not be loaded from memory.
+    /// Appends sorted versions whose keys are greater than all keys in the index. The caller
+    /// supplies each version's tombstone flag and an upper bound `revision` on their revisions, so
+    /// that the versions need not be loaded from memory.
     pub(in crate::store) fn append(
         &mut self,
         versions: impl Iterator<Item = (Version, bool)>,
@@ -160,7 +175,8 @@ impl SortedIndex {
             let last_key = last.versions.last().map_or(&last_bound[..], Version::key);
             assert!(*last_key < *bound, "the keys follow all others");
 
-            let chunk = IndexChunk::new(versions.by_ref().take(MAX_CHUNK_KEYS), revision, last.section);
+            let chunk =
+                IndexChunk::new(versions.by_ref().take(MAX_CHUNK_KEYS), revision, last.section);
             self.sections[chunk.section].add(&chunk);
             self.bounds.insert(bound.clone(), self.chunks.insert(chunk));
             self.update_live_bounds(&bound);
@@ -168,8 +184,14 @@ impl SortedIndex {
         }
     }
 
-    /// Replaces `old` with a new version of the same key, and returns the key's position. Passing that position as `hint` to the next replacement avoids the search.
-    pub(in crate::store) fn replace(&mut self, old: &Version, version: Version, hint: PositionHint) -> PositionHint {
+    /// Replaces `old` with a new version of the same key, and returns the key's position. Passing
+    /// that position as `hint` to the next replacement avoids the search.
+    pub(in crate::store) fn replace(
+        &mut self,
+        old: &Version,
+        version: Version,
+        hint: PositionHint,
+    ) -> PositionHint {
         let was_live = !old.is_deleted();
         let is_live = !version.is_deleted();
         let (number, position) = self.find(old, hint);
@@ -195,7 +217,8 @@ impl SortedIndex {
         PositionHint((number * MAX_CHUNK_KEYS + position) as u32)
     }
 
-    /// Adds the chunk containing `key` to `live_bounds` if it has live keys, and removes it otherwise.
+    /// Adds the chunk containing `key` to `live_bounds` if it has live keys, and removes it
+    /// otherwise.
     fn update_live_bounds(&mut self, key: &[u8]) {
         let (bound, number) = self.chunk_of(key);
         let bound = bound.clone();
@@ -220,19 +243,22 @@ impl SortedIndex {
         self.chunks.get(number)?.versions.get(position)
     }
 
-    /// Returns the number of the chunk that holds `version`, and its position in that chunk. Tries the hint first.
+    /// Returns the number of the chunk that holds `version`, and its position in that chunk. Tries
+    /// the hint first.
     fn find(&self, version: &Version, hint: PositionHint) -> (usize, usize) {
         let (number, position) = hint.chunk_and_position();
         if self.at(hint).is_some_and(|other| other.ptr_eq(version)) {
             return (number, position);
         }
         let (_, number) = self.chunk_of(version.key());
-        // Scan for the pointer instead of a binary search by key, because loading each key would miss the cache.
+        // Scan for the pointer instead of a binary search by key, because loading each key would
+        // miss the cache.
         let position = self.chunks[number].versions.iter().position(|other| other.ptr_eq(version));
         (number, position.expect("the key is in the store"))
     }
 
-    /// Replaces the live versions `olds`, which must be in key order, with the corresponding tombstones in `deletes`.
+    /// Replaces the live versions `olds`, which must be in key order, with the corresponding
+    /// tombstones in `deletes`.
     pub(in crate::store) fn delete_all(&mut self, olds: &[Version], deletes: Vec<Version>) {
         debug_assert_eq!(olds.len(), deletes.len(), "each version needs one tombstone");
 
@@ -242,7 +268,8 @@ impl SortedIndex {
             let chunk = &mut self.chunks[number];
             let live_before = chunk.live;
             for at in 0..chunk.versions.len() {
-                if let Some((_, delete)) = pairs.next_if(|(old, _)| old.ptr_eq(&chunk.versions[at])) {
+                if let Some((_, delete)) = pairs.next_if(|(old, _)| old.ptr_eq(&chunk.versions[at]))
+                {
                     chunk.live = chunk.live - 1;
                     chunk.live_since = delete.revision();
                     chunk.versions[at] = delete;
@@ -284,7 +311,9 @@ impl SortedIndex {
         }
     }
 
-    /// Merges the chunk containing `key` with an adjacent chunk, if both are small. Without this, a queue workload that deletes most keys would leave each remaining key in a chunk of its own, which multiplies its memory and slows down every count.
+    /// Merges the chunk containing `key` with an adjacent chunk, if both are small. Without this, a
+    /// queue workload that deletes most keys would leave each remaining key in a chunk of its own,
+    /// which multiplies its memory and slows down every count.
     fn merge_around(&mut self, key: &[u8]) {
         let mut downwards =
             self.bounds.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).rev();
@@ -310,7 +339,8 @@ impl SortedIndex {
         self.split_section_if_full(key);
     }
 
-    /// Returns the newest version of each key in `start..end`, including tombstones. An `end` of `None` means no upper bound.
+    /// Returns the newest version of each key in `start..end`, including tombstones. An `end` of
+    /// `None` means no upper bound.
     pub(in crate::store) fn range<'a>(
         &'a self,
         start: &'a [u8],
@@ -319,7 +349,9 @@ impl SortedIndex {
         self.range_at(start, end, Revision(0))
     }
 
-    /// Like [`range`](SortedIndex::range), but skips most keys that were deleted at or before `revision`. The last key of each visited chunk is always returned, so that a reader can pause while it skips millions of tombstones.
+    /// Like [`range`](SortedIndex::range), but skips most keys that were deleted at or before
+    /// `revision`. The last key of each visited chunk is always returned, so that a reader can
+    /// pause while it skips millions of tombstones.
     pub(in crate::store) fn range_at<'a>(
         &'a self,
         start: &'a [u8],
@@ -329,7 +361,8 @@ impl SortedIndex {
         self.range_put_since(start, end, revision, Revision(0))
     }
 
-    /// Like [`range_at`](SortedIndex::range_at), but also skips most keys that were last put before revision `from`.
+    /// Like [`range_at`](SortedIndex::range_at), but also skips most keys that were last put before
+    /// revision `from`.
     pub(in crate::store) fn range_put_since<'a>(
         &'a self,
         start: &'a [u8],
@@ -340,7 +373,8 @@ impl SortedIndex {
         self.range_skipping(start, end, revision, move |chunk| chunk.last_put < from)
     }
 
-    /// Returns the newest versions in a range, but skips most keys that have not been put or deleted since revision `from`.
+    /// Returns the newest versions in a range, but skips most keys that have not been put or
+    /// deleted since revision `from`.
     pub(in crate::store) fn range_changed_since<'a>(
         &'a self,
         start: &'a [u8],
@@ -352,7 +386,8 @@ impl SortedIndex {
         })
     }
 
-    /// Like [`range_at`](SortedIndex::range_at), but returns only the last key of each chunk for which `is_skipped` is true.
+    /// Like [`range_at`](SortedIndex::range_at), but returns only the last key of each chunk for
+    /// which `is_skipped` is true.
     fn range_skipping<'a>(
         &'a self,
         start: &'a [u8],
@@ -366,7 +401,8 @@ impl SortedIndex {
             #[cfg(test)]
             crate::store::test_counters::count(1);
 
-            // Only the first chunk can have keys before `start`, and only the last chunk keys at or after `end`.
+            // Only the first chunk can have keys before `start`, and only the last chunk keys at or
+            // after `end`.
             let first = if number == 0 { chunk.lower_bound(start) } else { 0 };
             let after = match end {
                 Some(end) if chunks.peek().is_none() => chunk.lower_bound_near(first, end),
@@ -398,7 +434,8 @@ impl SortedIndex {
         self.bounds.pop_first().map(|(_, number)| self.chunks.remove(number)).is_some()
     }
 
-    /// Returns the chunks that overlap `start..end`, each with its lower bound. Chunks without a live key at `revision` may be omitted.
+    /// Returns the chunks that overlap `start..end`, each with its lower bound. Chunks without a
+    /// live key at `revision` may be omitted.
     fn chunks_of<'a>(
         &'a self,
         start: &[u8],
@@ -412,7 +449,8 @@ impl SortedIndex {
         bounds.map(|(bound, number)| (bound, &self.chunks[*number]))
     }
 
-    /// Returns the lower bound and the number of the chunk to which `key` belongs, whether the key exists or not.
+    /// Returns the lower bound and the number of the chunk to which `key` belongs, whether the key
+    /// exists or not.
     fn chunk_of(&self, key: &[u8]) -> (&SmallKey, usize) {
         let upto = (Bound::Unbounded, Bound::Included(key));
         let last = self.bounds.range::<[u8], _>(upto).next_back();
@@ -426,9 +464,9 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::*;
     use crate::store::VersionFields;
     use crate::store::work_meter::WorkMeter;
-    use super::*;
 
     fn key(number: u16) -> Vec<u8> {
         number.to_string().repeat(1 + usize::from(number % 7)).into_bytes()
@@ -469,14 +507,16 @@ mod tests {
         let olds: Vec<_> =
             (0..2_000u16).map(|number| version(&number.to_be_bytes(), true)).collect();
         olds.iter().for_each(|old| order.insert(old.clone()));
-        let delete = |old: &Version| Version::new(&VersionFields::tombstone(old.key(), Revision(2)));
+        let delete =
+            |old: &Version| Version::new(&VersionFields::tombstone(old.key(), Revision(2)));
         let deletes: Vec<_> = olds.iter().map(delete).collect();
         order.delete_all(&olds, deletes.clone());
         let at = |order: &SortedIndex, at| order.range_at(b"", None, Revision(at)).count();
         assert_eq!((at(&order, 1), at(&order, 2)), (2_000, 0));
 
-        let live =
-            |order: &SortedIndex| order.range_at(b"", None, Revision(2)).filter(|it| is_live(it)).count();
+        let live = |order: &SortedIndex| {
+            order.range_at(b"", None, Revision(2)).filter(|it| is_live(it)).count()
+        };
         order.replace(&deletes[700], olds[700].clone(), PositionHint::default());
         assert_eq!(live(&order), 1);
         // This insert splits a full chunk that holds only tombstones.
@@ -490,7 +530,8 @@ mod tests {
     #[test]
     fn remaining_keys_share_chunks_and_are_counted_at_each_revision() {
         const KEYS: u32 = 1 << 14;
-        // Each step is odd, so its multiples cover all keys: in ascending, descending and scattered order.
+        // Each step is odd, so its multiples cover all keys: in ascending, descending and scattered
+        // order.
         for step in [1, KEYS - 1, 7_919] {
             let mut order = SortedIndex::default();
             let olds = Vec::from_iter((0..KEYS).map(|number| version(&number.to_be_bytes(), true)));

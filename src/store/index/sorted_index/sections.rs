@@ -1,4 +1,5 @@
-//! Counts the keys in a range of the sorted index quickly, by keeping totals for *sections*: runs of adjacent chunks.
+//! Counts the keys in a range of the sorted index quickly, by keeping totals for *sections*: runs
+//! of adjacent chunks.
 //!
 //! ```text
 //!   sections   |   9,100 live   |   12,400 live   |   10,800 live   |
@@ -6,7 +7,9 @@
 //!   a range              ^ ^ ^ ^ ────── one step ─ ^ ^ ^
 //! ```
 //!
-//! Ten million keys take about fifty thousand chunks, but only a few hundred sections. A count visits individual chunks only in the first and the last section of its range, and in sections where keys were created or deleted after the requested revision.
+//! Ten million keys take about fifty thousand chunks, but only a few hundred sections. A count
+//! visits individual chunks only in the first and the last section of its range, and in sections
+//! where keys were created or deleted after the requested revision.
 
 use std::ops::Bound;
 
@@ -16,9 +19,11 @@ use crate::store::Version;
 use crate::store::work_meter::WorkMeter;
 use crate::types::Revision;
 
-/// The maximum number of chunks in a section. Unit tests use a small value, so that few keys produce several sections.
+/// The maximum number of chunks in a section. Unit tests use a small value, so that few keys
+/// produce several sections.
 const MAX_SECTION_CHUNKS: usize = if cfg!(test) { 8 } else { 128 };
-/// Adding up the totals of this many chunks or sections costs one work unit, the same as visiting a key.
+/// Adding up the totals of this many chunks or sections costs one work unit, the same as visiting a
+/// key.
 const SUMS_PER_UNIT: usize = 16;
 
 /// The inclusive start of a key range, and its exclusive end if it has one.
@@ -32,7 +37,8 @@ pub(super) struct IndexSection {
     pub(super) keys: usize,
     /// The number of keys that are not tombstones.
     pub(super) live: usize,
-    /// No key in the section was created or deleted after this revision, so `live` is valid for it and for all later revisions.
+    /// No key in the section was created or deleted after this revision, so `live` is valid for it
+    /// and for all later revisions.
     pub(super) live_since: Revision,
 }
 
@@ -46,7 +52,9 @@ impl IndexSection {
 }
 
 impl SortedIndex {
-    /// Counts the keys in a range that existed at `revision`. In chunks that have changed since then, `was_live` decides for each key. If the meter reaches `pause_at`, returns the partial count and the key at which to continue.
+    /// Counts the keys in a range that existed at `revision`. In chunks that have changed since
+    /// then, `was_live` decides for each key. If the meter reaches `pause_at`, returns the partial
+    /// count and the key at which to continue.
     pub(in crate::store) fn count<'a>(
         &'a self,
         (start, end): KeyBounds<'a>,
@@ -63,7 +71,8 @@ impl SortedIndex {
             if let Some(section) = whole.filter(|section| section.live_since <= revision) {
                 count += section.live;
 
-                // Millions of tombstones may follow this empty section. Jump over them to the next chunk that has a live key.
+                // Millions of tombstones may follow this empty section. Jump over them to the next
+                // chunk that has a live key.
                 if section.live == 0 && revision >= self.emptied_at {
                     let next = self.chunks_of(range.0, end, revision).next();
                     let Some((next, _)) = next else { break };
@@ -103,7 +112,8 @@ impl SortedIndex {
         self.sections_of((start, end), meter).map(count).sum()
     }
 
-    /// Splits a range at the section boundaries. Every part except the first and the last covers a whole section, and is returned with that section.
+    /// Splits a range at the section boundaries. Every part except the first and the last covers a
+    /// whole section, and is returned with that section.
     fn sections_of<'a>(
         &'a self,
         (start, end): KeyBounds<'a>,
@@ -126,7 +136,8 @@ impl SortedIndex {
         })
     }
 
-    /// Returns the chunks that overlap a range, as [`chunks_of`](SortedIndex::chunks_of) does. Each comes with its lower bound, and with the positions of its keys that are in the range.
+    /// Returns the chunks that overlap a range, as [`chunks_of`](SortedIndex::chunks_of) does. Each
+    /// comes with its lower bound, and with the positions of its keys that are in the range.
     fn parts_of<'a>(
         &'a self,
         (start, end): KeyBounds<'a>,
@@ -140,7 +151,8 @@ impl SortedIndex {
             crate::store::test_counters::count(1);
             meter.charge(usize::from((number + 1).is_multiple_of(SUMS_PER_UNIT)));
 
-            // Only the first chunk can have keys before `start`, and only the last chunk keys at or after `end`.
+            // Only the first chunk can have keys before `start`, and only the last chunk keys at or
+            // after `end`.
             let first = if **bound < *start { chunk.lower_bound(start) } else { 0 };
             let after = match end {
                 Some(end) if chunks.peek().is_none() => chunk.lower_bound(end).max(first),

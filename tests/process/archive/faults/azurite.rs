@@ -1,4 +1,5 @@
-//! Tests `az://` archives on Azurite, Microsoft's emulator of Azure Storage, with each kind of credentials.
+//! Tests `az://` archives on Azurite, Microsoft's emulator of Azure Storage, with each kind of
+//! credentials.
 
 use std::fs;
 use std::process::Command;
@@ -11,7 +12,9 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use serde_json::json;
 
-use super::{ObservedStates, SECRET, ExternalProgram, ArchiveSetup, create_certificate, state, stop};
+use super::{
+    ArchiveSetup, ExternalProgram, ObservedStates, SECRET, create_certificate, state, stop,
+};
 use crate::archive::mock::MockHttpServer;
 
 fn sign(text: &str) -> String {
@@ -19,7 +22,8 @@ fn sign(text: &str) -> String {
     BASE64_STANDARD.encode(tag).replace('+', "%2B").replace('=', "%3D")
 }
 
-/// Returns a SAS token for the whole storage account. Azurite cannot delete blobs with such a token.
+/// Returns a SAS token for the whole storage account. Azurite cannot delete blobs with such a
+/// token.
 fn account_sas() -> String {
     let signature = sign("account\nrwl\nb\nsco\n\n2100-01-01\n\n\n2019-12-12\n");
     format!("?sv=2019-12-12&ss=b&srt=sco&sp=rwl&se=2100-01-01&sig={signature}")
@@ -68,7 +72,8 @@ async fn start() -> (ArchiveSetup, ExternalProgram) {
     (setup, azurite)
 }
 
-/// Starts a mock of the service that issues access tokens. Azurite checks a token's claims, but not its signature.
+/// Starts a mock of the service that issues access tokens. Azurite checks a token's claims, but not
+/// its signature.
 fn token_service() -> MockHttpServer {
     let claims = json!({
         "aud": "https://storage.azure.com", "iss": "https://sts.windows.net/tenant/",

@@ -1,6 +1,11 @@
-//! Tests that an archive stays correct under faults. While a client writes at random, the test kills two archivers, the leader and the bucket. It then restores random revisions, and compares each with the keys that the source cluster returned at that revision.
+//! Tests that an archive stays correct under faults. While a client writes at random, the test
+//! kills two archivers, the leader and the bucket. It then restores random revisions, and compares
+//! each with the keys that the source cluster returned at that revision.
 //!
-//! The source is mökv, etcd 3.7 or etcd 3.4, and the bucket is reached over HTTP or HTTPS. Restores at 100 random revisions must equal the source, and etcd must be able to serve ten of them. `make archive` runs the tests that need MinIO and etcd. `make test-all` uses a local directory in place of MinIO.
+//! The source is mökv, etcd 3.7 or etcd 3.4, and the bucket is reached over HTTP or HTTPS. Restores
+//! at 100 random revisions must equal the source, and etcd must be able to serve ten of them.
+//! `make archive` runs the tests that need MinIO and etcd. `make test-all` uses a local directory
+//! in place of MinIO.
 
 mod azurite;
 mod recipes;
@@ -34,7 +39,8 @@ struct ExternalProgram {
 }
 
 impl ExternalProgram {
-    /// Prepares the program whose path is in the environment variable `variable`, which `make archive` sets.
+    /// Prepares the program whose path is in the environment variable `variable`, which
+    /// `make archive` sets.
     fn new(variable: &str, line: &str, dir: &Path, log: &str) -> ExternalProgram {
         let mut command = Command::new(std::env::var_os(variable).expect("`make archive` sets it"));
         command.args(line.split(' ')).env_clear().env("HOME", dir).current_dir(dir);
@@ -47,7 +53,8 @@ impl ExternalProgram {
     }
 }
 
-/// Prepares member `number` of an etcd cluster. `ports` has the client and peer ports of all members.
+/// Prepares member `number` of an etcd cluster. `ports` has the client and peer ports of all
+/// members.
 fn etcd(variable: &str, dir: &Path, name: &str, ports: &[u16], number: usize) -> ExternalProgram {
     let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
     let members = (0..ports.len() / 2).map(|it| format!("{name}{it}={}", url(2 * it + 1)));
@@ -62,7 +69,8 @@ fn etcd(variable: &str, dir: &Path, name: &str, ports: &[u16], number: usize) ->
     ExternalProgram::new(variable, &line, dir, &format!("{name}{number}.log"))
 }
 
-/// Creates a self-signed certificate for MinIO, like one from `openssl req -x509`. Returns its path.
+/// Creates a self-signed certificate for MinIO, like one from `openssl req -x509`. Returns its
+/// path.
 fn create_certificate(minio_dir: &Path) -> String {
     let dir = minio_dir.join(".minio/certs");
     let key = rcgen::KeyPair::generate().expect("a key");
@@ -87,7 +95,9 @@ struct ArchiveSetup {
 }
 
 impl ArchiveSetup {
-    /// Starts the source and the bucket. The source is the etcd that the environment variable `program` names, or mökv if it is `None`. The bucket is MinIO with the URL scheme `scheme`, or a local directory if that is `None`.
+    /// Starts the source and the bucket. The source is the etcd that the environment variable
+    /// `program` names, or mökv if it is `None`. The bucket is MinIO with the URL scheme `scheme`,
+    /// or a local directory if that is `None`.
     async fn start(program: Option<&str>, scheme: Option<&str>) -> ArchiveSetup {
         let has_etcd = program.is_some();
         let cluster = if has_etcd { Cluster::empty() } else { Cluster::start(3).await };
@@ -116,14 +126,17 @@ impl ArchiveSetup {
             archive.url = "s3://bucket/some/path".to_owned();
             archive.env = vec![("AWS_ENDPOINT_URL", format!("{scheme}://{addr}"))];
             minio.command.env("MINIO_KMS_SECRET_KEY", format!("archive-key:{}=", "A".repeat(43)));
-            archive.env.extend((scheme == "https").then(|| ("AWS_CA_BUNDLE", create_certificate(&dir))));
+            archive
+                .env
+                .extend((scheme == "https").then(|| ("AWS_CA_BUNDLE", create_certificate(&dir))));
             archive.env.extend([
                 ("AWS_ACCESS_KEY_ID", "user".into()),
                 ("AWS_SECRET_ACCESS_KEY", format!("{SECRET}\n")),
             ]);
             minio
         });
-        let mut setup = ArchiveSetup { cluster, etcd, endpoints, minio, archive, archivers: [None, None] };
+        let mut setup =
+            ArchiveSetup { cluster, etcd, endpoints, minio, archive, archivers: [None, None] };
         setup.set_bucket(true).await;
         setup.start_archivers();
         setup
@@ -142,7 +155,8 @@ impl ArchiveSetup {
         }
     }
 
-    /// Makes the bucket available or unavailable: starts or kills MinIO, or, for a local directory, restores or removes the symlink to it.
+    /// Makes the bucket available or unavailable: starts or kills MinIO, or, for a local directory,
+    /// restores or removes the symlink to it.
     async fn set_bucket(&mut self, is_up: bool) {
         let link = self.cluster.directory().join("mount");
         match &mut self.minio {
@@ -180,12 +194,14 @@ impl ArchiveSetup {
     }
 }
 
-/// The states of the source cluster that the writing client has recorded, for comparison with restores.
+/// The states of the source cluster that the writing client has recorded, for comparison with
+/// restores.
 #[derive(Default)]
 struct ObservedStates {
     /// All keys of the source cluster at randomly chosen revisions.
     states: RefCell<BTreeMap<u64, Vec<KeyValue>>>,
-    /// A revision that is already archived. Compacting the source up to it leaves no hole in the archive.
+    /// A revision that is already archived. Compacting the source up to it leaves no hole in the
+    /// archive.
     archived: Cell<u64>,
 }
 
@@ -218,7 +234,8 @@ impl ObservedStates {
                     .otherwise(put),
                 17 => {
                     let granted = client.grant(Duration::from_mins(10)).await.map_or(0, |it| it.id);
-                    // The leases of slot 0 are never revoked, so some leased keys last until the end of the test.
+                    // The leases of slot 0 are never revoked, so some leased keys last until the
+                    // end of the test.
                     let old = std::mem::replace(&mut leases[slot], granted);
                     let _ = client.revoke(if slot > 0 { old } else { -1 }).await;
                     continue;
@@ -285,7 +302,8 @@ async fn inject_faults(
     spans
 }
 
-/// Returns the revision and the keys in a backup. Asserts that the backup contains the lease of each leased key.
+/// Returns the revision and the keys in a backup. Asserts that the backup contains the lease of
+/// each leased key.
 fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
     let bytes = fs::read(path).expect("it exists");
     let mut decoder = SnapshotDecoder::new();
@@ -309,11 +327,16 @@ fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
     (decoder.finish().expect("it is whole").meta.revision.0, present.collect())
 }
 
-/// Converts the archive's state at `revision` to an etcd snapshot, restores that in etcd, and returns the revision and keys that etcd serves.
+/// Converts the archive's state at `revision` to an etcd snapshot, restores that in etcd, and
+/// returns the revision and keys that etcd serves.
 async fn served_by_etcd(setup: &ArchiveSetup, revision: u64) -> (u64, Vec<KeyValue>) {
     let dir = setup.cluster.directory();
     let ports = free_ports(2);
-    setup.archive.run(&format!("snapshot convert URL etcd.db --to etcd --at {revision}")).await.ok();
+    setup
+        .archive
+        .run(&format!("snapshot convert URL etcd.db --to etcd --at {revision}"))
+        .await
+        .ok();
     let peer = format!("http://127.0.0.1:{}", ports[1]);
     let line =
         format!("snapshot restore etcd.db --name r0 --data-dir r0 --initial-cluster r0={peer}");
@@ -331,7 +354,8 @@ async fn served_by_etcd(setup: &ArchiveSetup, revision: u64) -> (u64, Vec<KeyVal
     served
 }
 
-/// Injects the faults, and then checks restores at random revisions. Each is checked as a converted backup file, and some also in a running mökv and a running etcd.
+/// Injects the faults, and then checks restores at random revisions. Each is checked as a converted
+/// backup file, and some also in a running mökv and a running etcd.
 async fn check(mut setup: ArchiveSetup, rounds: usize, served: usize) -> ArchiveSetup {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let observed = ObservedStates::default();

@@ -1,4 +1,5 @@
-//! Tests the manual's recipes for archiving to buckets and for archiving etcd, with MinIO and real etcd servers.
+//! Tests the manual's recipes for archiving to buckets and for archiving etcd, with MinIO and real
+//! etcd servers.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::process::Command;
 use mokv::prng::Prng;
 use mokv_client::{PutRequest, TxnRequest};
 
-use super::{SECRET, ArchiveSetup, served_by_etcd, state, stop};
+use super::{ArchiveSetup, SECRET, served_by_etcd, state, stop};
 
 const KMS: [(&str, &str); 2] =
     [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "archive-key")];
@@ -31,7 +32,8 @@ fn create_locked_bucket(setup: &ArchiveSetup) {
     }
 }
 
-/// Returns the contents of MinIO's files below `path`, as text. MinIO stores a small object and its metadata in one file.
+/// Returns the contents of MinIO's files below `path`, as text. MinIO stores a small object and its
+/// metadata in one file.
 fn stored(path: &Path) -> Vec<String> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| stored(&entry.path())).collect(),
@@ -134,7 +136,9 @@ async fn an_etcd_with_an_oversized_key_supports_backup_restore_and_undo() {
             let bad_revision = state(&client).await.expect("it serves").0;
             archive.until_has(1, bad_revision).await;
             run("snapshot save new.db --keep 1").await.says(0, "--keep removes nothing");
-            run(&format!("undo --yes --revision {bad_revision}{from}")).await.says(0, "put back 2 keys");
+            run(&format!("undo --yes --revision {bad_revision}{from}"))
+                .await
+                .says(0, "put back 2 keys");
             assert!(values().await == before, "{program}{from}");
         }
         assert!(setup.archivers.iter().flatten().any(|it| it.output().contains("is too large")));

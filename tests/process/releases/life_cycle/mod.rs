@@ -1,6 +1,9 @@
-//! Upgrades a data directory in each state of src/replica/lifecycle/startup/table.rs. This build must either keep the data or fail to start.
+//! Upgrades a data directory in each state of src/replica/lifecycle/startup/table.rs. This build
+//! must either keep the data or fail to start.
 //!
-//! `make upgrade` uses the previous release to produce each [`DirectoryState`] from each [`ClusterOrigin`], and also tests the downgrade. `make test-all` opens the states that are recorded in `life-cycle.tar.gz`.
+//! `make upgrade` uses the previous release to produce each [`DirectoryState`] from each
+//! [`ClusterOrigin`], and also tests the downgrade. `make test-all` opens the states that are
+//! recorded in `life-cycle.tar.gz`.
 
 mod produce;
 
@@ -22,10 +25,12 @@ use super::{
 
 const FILE: &str = "life-cycle.tar.gz";
 const FORCE: &str = "--force-new-cluster";
-/// The value that the release has written to the key `kept`. After a restore by `etcdutl`, the value is `v` instead.
+/// The value that the release has written to the key `kept`. After a restore by `etcdutl`, the
+/// value is `v` instead.
 const VALUE: &str = "released";
 
-/// The way in which a three-member cluster with etcd's flags was created. The variants' names are part of the fixtures' paths.
+/// The way in which a three-member cluster with etcd's flags was created. The variants' names are
+/// part of the fixtures' paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 enum ClusterOrigin {
     Empty,
@@ -41,7 +46,8 @@ enum ClusterOrigin {
     Migrated,
 }
 
-/// The state of the data directory of the server `a`. The variants' names are part of the fixtures' paths, so they cannot be renamed.
+/// The state of the data directory of the server `a`. The variants' names are part of the fixtures'
+/// paths, so they cannot be renamed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 enum DirectoryState {
     /// The server has no cluster yet.
@@ -69,8 +75,11 @@ fn states(release: &str, origin: ClusterOrigin) -> Vec<DirectoryState> {
     let is_known = |state: &DirectoryState| match (origin, state) {
         (ClusterOrigin::Migrated, _) if [V0_3, V0_4].contains(&release) => false,
         (ClusterOrigin::Upgraded, _) | (_, DirectoryState::Superseded) if release == V0_3 => false,
-        (_, DirectoryState::Searching | DirectoryState::Founding | DirectoryState::Blank) => origin == ClusterOrigin::Empty,
-        // Once a member's own data is gone, every release adopts the restore, so it cannot stay ignored.
+        (_, DirectoryState::Searching | DirectoryState::Founding | DirectoryState::Blank) => {
+            origin == ClusterOrigin::Empty
+        }
+        // Once a member's own data is gone, every release adopts the restore, so it cannot stay
+        // ignored.
         (ClusterOrigin::Ignored, DirectoryState::Left | DirectoryState::Removed) => false,
         (ClusterOrigin::Ignored, _) => release == V0_3,
         _ => true,
@@ -81,12 +90,16 @@ fn states(release: &str, origin: ClusterOrigin) -> Vec<DirectoryState> {
 /// Returns the states that have a fixture. `states.tar.gz` has more states of release 0.3.0.
 fn recorded(release: &str, origin: ClusterOrigin) -> Vec<DirectoryState> {
     match (release, origin) {
-        (V0_3, ClusterOrigin::Empty) => vec![DirectoryState::Founding, DirectoryState::RestoredByEtcdutl],
+        (V0_3, ClusterOrigin::Empty) => {
+            vec![DirectoryState::Founding, DirectoryState::RestoredByEtcdutl]
+        }
         (V0_3, ClusterOrigin::Imported) => vec![DirectoryState::UsedByEtcd],
         (V0_3, ClusterOrigin::Ignored) => vec![DirectoryState::Member],
         (V0_3, _) | (V0_4, ClusterOrigin::Migrated) | (_, ClusterOrigin::Ignored) => Vec::new(),
         (_, ClusterOrigin::Empty) => states(release, origin),
-        (_, ClusterOrigin::Adopted | ClusterOrigin::Imported | ClusterOrigin::Migrated) => vec![DirectoryState::Member],
+        (_, ClusterOrigin::Adopted | ClusterOrigin::Imported | ClusterOrigin::Migrated) => {
+            vec![DirectoryState::Member]
+        }
         (_, ClusterOrigin::Upgraded) => vec![DirectoryState::Forced],
     }
 }
@@ -146,8 +159,12 @@ async fn recorded_states_of_release_0_3_keep_their_data() {
 async fn each_state_of_a_release_is_upgraded_and_downgraded() {
     let release = PREVIOUS;
     let only = env::var("ONLY").unwrap_or_default();
-    let is_selected = |origin| DirectoryState::VARIANTS.iter().any(|it| name(origin, *it).contains(&only));
-    assert!(ClusterOrigin::VARIANTS.iter().copied().any(is_selected), "ONLY={only} matches no state");
+    let is_selected =
+        |origin| DirectoryState::VARIANTS.iter().any(|it| name(origin, *it).contains(&only));
+    assert!(
+        ClusterOrigin::VARIANTS.iter().copied().any(is_selected),
+        "ONLY={only} matches no state"
+    );
 
     for &origin in ClusterOrigin::VARIANTS {
         let mut states = states(release, origin);
@@ -160,13 +177,15 @@ async fn each_state_of_a_release_is_upgraded_and_downgraded() {
             println!("{} of {release}", name(origin, state));
             let mut site = produce::state(release, &cluster, state).await;
             let names = upgrade(&mut site, release, state).await;
-            // Skip the downgrade: a cluster that this build creates, or adopts from etcd, starts with the new format.
+            // Skip the downgrade: a cluster that this build creates, or adopts from etcd, starts
+            // with the new format.
             if matches!(state, DirectoryState::Founding | DirectoryState::RestoredByEtcdutl) {
                 continue;
             }
             downgrade(&mut site, release, names).await;
             if state == DirectoryState::Member {
-                // Simulate a copy of the directory, which changes the modification times of etcd's files.
+                // Simulate a copy of the directory, which changes the modification times of etcd's
+                // files.
                 site.servers.remove(&'a');
                 shell(&site, "touch -c a.etcd/member/wal/*");
                 site.start('a', names, "");
@@ -206,7 +225,8 @@ async fn upgrade_recorded(release: &str) {
     }
 }
 
-/// Starts this build, follows the advice in its error if it does not start, and checks the data. Returns the names of the running servers.
+/// Starts this build, follows the advice in its error if it does not start, and checks the data.
+/// Returns the names of the running servers.
 async fn upgrade(site: &mut EtcdFlagsSite, release: &str, state: DirectoryState) -> &'static str {
     site.install(&mokv());
     let (named, names, flags, value) = match state {
@@ -221,7 +241,9 @@ async fn upgrade(site: &mut EtcdFlagsSite, release: &str, state: DirectoryState)
         DirectoryState::Interrupted => ("interrupted", "a", FORCE, VALUE),
         DirectoryState::Superseded => ("superseded", "ac", "", VALUE),
         DirectoryState::Restored => ("restored, and in no cluster", "a", "", VALUE),
-        DirectoryState::RestoredByEtcdutl if release == V0_3 => ("restored by etcdutl", "abc", "", VALUE),
+        DirectoryState::RestoredByEtcdutl if release == V0_3 => {
+            ("restored by etcdutl", "abc", "", VALUE)
+        }
         DirectoryState::RestoredByEtcdutl => ("restored by etcdutl", "abc", "", "v"),
         DirectoryState::UsedByEtcd => ("used by etcd", "abc", "", VALUE),
     };
@@ -237,12 +259,20 @@ async fn upgrade(site: &mut EtcdFlagsSite, release: &str, state: DirectoryState)
             start(site, "bc", "").await;
             site.ok('b', "cluster/member/add", &json!({ "peerURLs": [url('a')] }));
         }
-        DirectoryState::Superseded => assert_start_fails(site, "mokv resume", "./mokv resume --data-dir a.etcd").await,
+        DirectoryState::Superseded => {
+            assert_start_fails(site, "mokv resume", "./mokv resume --data-dir a.etcd").await
+        }
         DirectoryState::RestoredByEtcdutl if release == V0_3 => {
-            assert_start_fails(site, "to keep the data, move `member` out", "rm -r ?.etcd/member").await
+            assert_start_fails(site, "to keep the data, move `member` out", "rm -r ?.etcd/member")
+                .await
         }
         DirectoryState::UsedByEtcd => {
-            assert_start_fails(site, "since the import", "rm -rf a.etcd/member/snap a.etcd/member/wal").await
+            assert_start_fails(
+                site,
+                "since the import",
+                "rm -rf a.etcd/member/snap a.etcd/member/wal",
+            )
+            .await
         }
         _ => {}
     }

@@ -1,11 +1,12 @@
-//! Uses a released executable to bring the server `a` into each state of src/replica/lifecycle/startup/table.rs.
+//! Uses a released executable to bring the server `a` into each state of
+//! src/replica/lifecycle/startup/table.rs.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use mokv::storage::{DiskReader, FileName, SEGMENT_BYTES, DurableStorage, read_identity};
+use mokv::storage::{DiskReader, DurableStorage, FileName, SEGMENT_BYTES, read_identity};
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::files::flip;
 use mokv_test_support::fixtures::unpack_frozen;
@@ -14,7 +15,7 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::site::EtcdFlagsSite;
 use serde_json::json;
 
-use super::{FORCE, ClusterOrigin, DirectoryState, VALUE, shell, start, write};
+use super::{ClusterOrigin, DirectoryState, FORCE, VALUE, shell, start, write};
 use crate::releases::{executable, states};
 
 /// The maximum number of attempts to kill a server in a state that lasts only milliseconds.
@@ -22,8 +23,11 @@ const MAX_TRIES: usize = 20;
 
 /// Returns the stopped members `a`, `b` and `c` of a release.
 pub(super) async fn cluster(release: &str, origin: ClusterOrigin) -> EtcdFlagsSite {
-    let mut site =
-        if origin == ClusterOrigin::Upgraded { states::unpack("taken-over") } else { EtcdFlagsSite::new() };
+    let mut site = if origin == ClusterOrigin::Upgraded {
+        states::unpack("taken-over")
+    } else {
+        EtcdFlagsSite::new()
+    };
     site.install(&executable(release));
     if matches!(origin, ClusterOrigin::Adopted | ClusterOrigin::Imported) {
         site.unpack_etcdutl();
@@ -41,7 +45,8 @@ pub(super) async fn cluster(release: &str, origin: ClusterOrigin) -> EtcdFlagsSi
         );
     }
     if origin == ClusterOrigin::Migrated {
-        // In this fixture `a` has missed the freeze, so it can join only once the other members serve.
+        // In this fixture `a` has missed the freeze, so it can join only once the other members
+        // serve.
         unpack_frozen(&site, "frozen");
         "bc".chars().for_each(|name| site.start(name, "abc", ""));
         site.until_ready("bc").await;
@@ -81,7 +86,11 @@ async fn until_stored(site: &EtcdFlagsSite, name: char) {
 }
 
 /// Returns a stopped copy of `cluster` in which `a` has this state.
-pub(super) async fn state(release: &str, cluster: &EtcdFlagsSite, state: DirectoryState) -> EtcdFlagsSite {
+pub(super) async fn state(
+    release: &str,
+    cluster: &EtcdFlagsSite,
+    state: DirectoryState,
+) -> EtcdFlagsSite {
     for _ in 0..MAX_TRIES {
         let mut site = EtcdFlagsSite::new();
         site.install(&executable(release));
@@ -136,7 +145,8 @@ async fn enter(site: &mut EtcdFlagsSite, state: DirectoryState) -> bool {
         }
         DirectoryState::Forced => start(site, "a", FORCE).await,
         DirectoryState::Interrupted => {
-            // A directory in place of this marker file makes the forced recovery fail just after its new files are complete.
+            // A directory in place of this marker file makes the forced recovery fail just after
+            // its new files are complete.
             let mark = site.member_dir('a').join("former-member");
             shell(site, &format!("rm -f '{0}'; mkdir '{0}'", mark.display()));
             site.start('a', "a", FORCE);
@@ -175,7 +185,8 @@ fn interrupt_bootstrap(site: &mut EtcdFlagsSite) -> bool {
     found.is_some_and(|it| it.storage.acceptor().entry.is_some())
 }
 
-/// Kills all servers as soon as the condition `holds` is true. Returns whether it is still true afterwards.
+/// Kills all servers as soon as the condition `holds` is true. Returns whether it is still true
+/// afterwards.
 fn kill_when(site: &mut EtcdFlagsSite, holds: impl Fn(&EtcdFlagsSite) -> bool) -> bool {
     let deadline = Instant::now() + READY_LIMIT;
     while !holds(site) && Instant::now() < deadline {}

@@ -34,7 +34,8 @@ async fn an_upgrade_is_undone() {
     }
 }
 
-/// Moves the data of an upgraded cluster back to the previous release, through a backup in etcd's format.
+/// Moves the data of an upgraded cluster back to the previous release, through a backup in etcd's
+/// format.
 pub(super) async fn go_back_through_etcd_format(cluster: &mut Cluster) {
     run(&mokv(), cluster, "snapshot save last.mokv").await.ok();
     run(&mokv(), cluster, "snapshot convert last.mokv last.db").await.ok();

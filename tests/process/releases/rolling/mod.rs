@@ -29,10 +29,12 @@ use super::{PREVIOUS, executable, locks};
 const WRITERS: usize = 4;
 /// The number of acknowledged writes to wait for between two steps.
 const ACKS: usize = 100;
-/// The TTL of the leases that are renewed. The test lasts longer, so they would expire if renewals stopped working.
+/// The TTL of the leases that are renewed. The test lasts longer, so they would expire if renewals
+/// stopped working.
 const SHORT_TTL: Duration = Duration::from_secs(15);
 const LONG_TTL: Duration = Duration::from_hours(1);
-/// The time limit for acquiring a lock. It is long because the holder may be waiting for its member to restart.
+/// The time limit for acquiring a lock. It is long because the holder may be waiting for its member
+/// to restart.
 const ACQUIRE_LIMIT: Duration = Duration::from_mins(2);
 /// The prefix of the keys of leases and locks.
 const LEASED: &str = "app/leased/";
@@ -94,7 +96,8 @@ async fn members_are_upgraded_one_at_a_time() {
 async fn snapshots_are_transferred_to_and_from_a_release() {
     for (sender, receiver) in [(mokv(), released()), (released(), mokv())] {
         let mut cluster = Cluster::empty();
-        // Bootstrap with the previous release, which could not read the format of a cluster that this build creates.
+        // Bootstrap with the previous release, which could not read the format of a cluster that
+        // this build creates.
         cluster.binary = released();
         let mut cluster = cluster.grow(1).await;
         cluster.stop(0, Signal::TERM).await;
@@ -131,7 +134,9 @@ async fn leases_locks_and_users_outlast_an_upgrade() {
     }
 }
 
-/// Runs `steps` on a cluster of the previous release, with writers, leases, locks and users. The steps must add a user for each member. Afterwards, checks that nothing was lost, and disables access control.
+/// Runs `steps` on a cluster of the previous release, with writers, leases, locks and users. The
+/// steps must add a user for each member. Afterwards, checks that nothing was lost, and disables
+/// access control.
 async fn under_load(
     steps: impl AsyncFnOnce(&LockWorkload, &mut Cluster, &Writers),
 ) -> (Cluster, Arc<Mutex<WriteLedger>>) {
@@ -180,7 +185,8 @@ async fn upgrade(load: &LockWorkload, cluster: &mut Cluster, signal: Signal, wri
     restart(cluster, 0, signal, &load.root, writers).await;
 }
 
-/// Restarts a member with the cluster's executable, and then transfers leadership to it and to the next member.
+/// Restarts a member with the cluster's executable, and then transfers leadership to it and to the
+/// next member.
 async fn restart(
     cluster: &mut Cluster,
     number: usize,
@@ -199,7 +205,8 @@ async fn restart(
     }
 }
 
-/// The index of the lock holder's lease in `LockWorkload::renewed`. The leases of the three waiters, one per member, come first.
+/// The index of the lock holder's lease in `LockWorkload::renewed`. The leases of the three
+/// waiters, one per member, come first.
 const HOLDER: usize = 3;
 
 /// A workload of leases and locks, run as a user while access control is on.
@@ -239,12 +246,23 @@ impl LockWorkload {
         grant(SHORT_TTL, "expiring").await;
         let token = auth::login(&addrs[0], "alice").await;
         let (acquisitions, is_taken, is_stopping) = Default::default();
-        let load = LockWorkload { addrs, root, alice, token, renewed, idle, acquisitions, is_taken, is_stopping };
+        let load = LockWorkload {
+            addrs,
+            root,
+            alice,
+            token,
+            renewed,
+            idle,
+            acquisitions,
+            is_taken,
+            is_stopping,
+        };
         load.acquire(0, HELD, load.renewed[HOLDER].lease().id).await;
         load
     }
 
-    /// Calls Lock on a member until it succeeds, and checks that `lease` is first in the lock's queue.
+    /// Calls Lock on a member until it succeeds, and checks that `lease` is first in the lock's
+    /// queue.
     async fn acquire(&self, number: usize, name: &str, lease: i64) -> Bytes {
         let limit = if name == HELD { LONG_TTL } else { ACQUIRE_LIMIT };
         let lock = async || locks::lock(&self.addrs[number], &self.token, name, lease).await;
@@ -259,7 +277,8 @@ impl LockWorkload {
         locks::unlock(&self.addrs[number], &self.token, key).await;
     }
 
-    /// Acquires and releases the contended lock in a loop. Each acquisition uses a new lease, so that a late retry cannot affect another acquisition.
+    /// Acquires and releases the contended lock in a loop. Each acquisition uses a new lease, so
+    /// that a late retry cannot affect another acquisition.
     async fn contend_for_lock(&self, number: usize) {
         while !self.is_stopping.get() {
             let grant = async || self.alice.grant(LONG_TTL).await;
@@ -290,7 +309,8 @@ impl LockWorkload {
         locks::call::<()>(addr, &root, Method::UserAdd, user).await.expect("the name is new");
     }
 
-    /// Checks that each member grants locks and accepts the user, and that no lease or lock was lost.
+    /// Checks that each member grants locks and accepts the user, and that no lease or lock was
+    /// lost.
     async fn check(&self) {
         for (addr, acquisitions) in self.addrs.iter().zip(&self.acquisitions) {
             auth::assert_auth_enforced(addr, &self.token).await;
@@ -310,7 +330,8 @@ impl LockWorkload {
         }
     }
 
-    /// Checks that the upgrade did not reset the TTLs of leases, and then signals the lock clients to stop.
+    /// Checks that the upgrade did not reset the TTLs of leases, and then signals the lock clients
+    /// to stop.
     async fn end(&self) {
         poll::until("a lease without renewals expires", SHORT_TTL + READY_LIMIT, async || {
             let found = self.alice.get(format!("{LEASED}expiring")).await;
@@ -320,13 +341,15 @@ impl LockWorkload {
         self.check().await;
         let left_s = self.alice.time_to_live(self.idle, false).await.expect("it has time left").ttl;
         assert!(left_s.cast_unsigned() <= (LONG_TTL - SHORT_TTL).as_secs(), "its time began again");
-        // The holder's key may date from an earlier store format. Repeating the Lock call must find that key.
+        // The holder's key may date from an earlier store format. Repeating the Lock call must find
+        // that key.
         let key = self.acquire(0, HELD, self.renewed[HOLDER].lease().id).await;
         self.is_stopping.set(true);
         locks::unlock(&self.addrs[0], &self.token, key).await;
     }
 
-    /// Revokes all leases and disables access control. Returns the number of revisions that the workload has created.
+    /// Revokes all leases and disables access control. Returns the number of revisions that the
+    /// workload has created.
     async fn finish(self) -> u64 {
         for lease in self.root.leases().await.expect("the cluster serves") {
             self.revoke(lease).await;

@@ -1,8 +1,14 @@
 //! Injects one anomaly into a linearizable history, to test that the checker rejects the result.
 //!
-//! Each anomaly should be observable: for example, a read returns a value that was overwritten before the read began. An indeterminate write may still make the history linearizable, so the reference checker in `oracle.rs` decides whether it is. A key is removed from a result only if no indeterminate delete can explain that, because our checker is incomplete in that case and could disagree with the reference.
+//! Each anomaly should be observable: for example, a read returns a value that was overwritten
+//! before the read began. An indeterminate write may still make the history linearizable, so the
+//! reference checker in `oracle.rs` decides whether it is. A key is removed from a result only if
+//! no indeterminate delete can explain that, because our checker is incomplete in that case and
+//! could disagree with the reference.
 
-use crate::history::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
+use crate::history::{
+    CallResult, ClientCall, ClientHistory, ClientOperation, WorkloadKey, WorkloadValue,
+};
 use mokv::prng::Prng;
 use mokv::types::Revision;
 
@@ -64,7 +70,11 @@ impl InjectedAnomaly {
     ];
 
     /// Returns `history` with this fault, or `None` if the fault does not apply to it.
-    pub(super) fn inject_into(self, history: &ClientHistory, prng: &mut Prng) -> Option<ClientHistory> {
+    pub(super) fn inject_into(
+        self,
+        history: &ClientHistory,
+        prng: &mut Prng,
+    ) -> Option<ClientHistory> {
         let mut corrupted = history.clone();
         let editor = HistoryEditor { history: &mut corrupted };
         let done = match self {
@@ -251,7 +261,8 @@ impl HistoryEditor<'_> {
         let reads = self.reads();
         let missing = reads.into_iter().filter(|read| read.found.is_none());
         let read = pick(missing.collect(), prng)?;
-        let before = writes.iter().filter(|w| w.key == read.key && w.completed_us < read.invoked_us);
+        let before =
+            writes.iter().filter(|w| w.key == read.key && w.completed_us < read.invoked_us);
         let delete = before.max_by_key(|write| write.revision).filter(|w| w.value.is_none())?;
         let older = writes.iter().filter(|w| w.key == read.key && w.revision < delete.revision);
         let set = older.max_by_key(|write| write.revision).filter(|w| w.value.is_some())?;
@@ -279,26 +290,33 @@ impl HistoryEditor<'_> {
     fn not_done_is_read(self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
         let reads = self.reads();
-        let is_observed = |w: &AckedWrite| w.value.is_some() && reads.iter().any(|r| r.found == w.found());
+        let is_observed =
+            |w: &AckedWrite| w.value.is_some() && reads.iter().any(|r| r.found == w.found());
         let write = pick(writes.into_iter().filter(is_observed).collect(), prng)?;
         let (_, answer) = self.history.operations[write.id].returned.as_mut()?;
         *answer = CallResult::NotDone;
         Some(())
     }
 
-    /// Picks a random pair of a read and one of the writes that `candidates_for` returns for that read.
-    fn pair(&self, prng: &mut Prng, candidates_for: impl Fn(&CompletedRead) -> Vec<AckedWrite>) -> Option<(CompletedRead, AckedWrite)> {
+    /// Picks a random pair of a read and one of the writes that `candidates_for` returns for that
+    /// read.
+    fn pair(
+        &self,
+        prng: &mut Prng,
+        candidates_for: impl Fn(&CompletedRead) -> Vec<AckedWrite>,
+    ) -> Option<(CompletedRead, AckedWrite)> {
         let reads = self.reads().into_iter();
-        let pairs = reads.flat_map(|read| candidates_for(&read).into_iter().map(move |write| (read, write)));
+        let pairs = reads
+            .flat_map(|read| candidates_for(&read).into_iter().map(move |write| (read, write)));
         pick(pairs.collect(), prng)
     }
 
-    /// Returns whether `key` has an indeterminate delete, which may have taken effect without a response.
+    /// Returns whether `key` has an indeterminate delete, which may have taken effect without a
+    /// response.
     fn has_indeterminate_delete(&self, key: WorkloadKey) -> bool {
-        self.history
-            .operations
-            .iter()
-            .any(|operation| operation.call == ClientCall::Delete { key } && operation.completion().is_none())
+        self.history.operations.iter().any(|operation| {
+            operation.call == ClientCall::Delete { key } && operation.completion().is_none()
+        })
     }
 
     fn writes(&self) -> Vec<AckedWrite> {
@@ -313,12 +331,16 @@ impl HistoryEditor<'_> {
 
     fn lists(&self) -> Vec<usize> {
         let operations = self.history.operations.iter().enumerate();
-        let lists = operations
-            .filter(|(_, operation)| matches!(operation.returned, Some((_, CallResult::Listed(_)))));
+        let lists = operations.filter(|(_, operation)| {
+            matches!(operation.returned, Some((_, CallResult::Listed(_))))
+        });
         lists.map(|(id, _)| id).collect()
     }
 
-    fn listed_mut(&mut self, id: usize) -> &mut std::collections::BTreeMap<WorkloadKey, VersionedValue> {
+    fn listed_mut(
+        &mut self,
+        id: usize,
+    ) -> &mut std::collections::BTreeMap<WorkloadKey, VersionedValue> {
         match &mut self.history.operations[id].returned {
             Some((_, CallResult::Listed(listed))) => listed,
             other => unreachable!("a list returned {other:?}"),
@@ -334,11 +356,14 @@ impl HistoryEditor<'_> {
     fn renumber(&mut self, change: impl Fn(Revision) -> Revision) {
         for operation in &mut self.history.operations {
             match &mut operation.returned {
-                Some((_, CallResult::Written(at) | CallResult::Read(Some((_, at))))) => *at = change(*at),
+                Some((_, CallResult::Written(at) | CallResult::Read(Some((_, at))))) => {
+                    *at = change(*at)
+                }
                 Some((_, CallResult::Listed(listed))) => {
                     listed.values_mut().for_each(|(_, at)| *at = change(*at));
                 }
-                Some((_, CallResult::Read(None) | CallResult::NotDone | CallResult::Unknown)) | None => {}
+                Some((_, CallResult::Read(None) | CallResult::NotDone | CallResult::Unknown))
+                | None => {}
             }
         }
     }
@@ -346,7 +371,9 @@ impl HistoryEditor<'_> {
 
 impl AckedWrite {
     fn of(id: usize, operation: &ClientOperation) -> Option<AckedWrite> {
-        let (completed_us, CallResult::Written(revision)) = operation.completion()? else { return None };
+        let (completed_us, CallResult::Written(revision)) = operation.completion()? else {
+            return None;
+        };
         let (key, value) = match operation.call {
             ClientCall::Set { key, value } => (key, Some(value)),
             ClientCall::Delete { key } => (key, None),
@@ -367,7 +394,13 @@ impl CompletedRead {
     fn of(id: usize, operation: &ClientOperation) -> Option<CompletedRead> {
         let ClientCall::Get { key } = operation.call else { return None };
         let (completed_us, CallResult::Read(found)) = operation.completion()? else { return None };
-        Some(CompletedRead { id, key, found: *found, invoked_us: operation.invoked_us, completed_us })
+        Some(CompletedRead {
+            id,
+            key,
+            found: *found,
+            invoked_us: operation.invoked_us,
+            completed_us,
+        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! Compares the results of our checker with those of an independent reference checker, `todc-utils` (see `oracle.rs`).
+//! Compares the results of our checker with those of an independent reference checker, `todc-utils`
+//! (see `oracle.rs`).
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ fn small_shape(prng: &mut Prng) -> HistoryShape {
     }
 }
 
-/// Returns `count` histories that the reference checker rejects. Each has one injected anomaly; the kinds are used round-robin.
+/// Returns `count` histories that the reference checker rejects. Each has one injected anomaly; the
+/// kinds are used round-robin.
 fn corrupted(count: usize) -> Vec<(InjectedAnomaly, ClientHistory)> {
     let mut prng = Prng::new(3);
     let mut found = Vec::with_capacity(count);
@@ -44,7 +46,8 @@ fn corrupted(count: usize) -> Vec<(InjectedAnomaly, ClientHistory)> {
 
 /// Asserts that both checkers agree on each key. Returns the number of keys that they reject.
 fn assert_registers_agree(history: &ClientHistory) -> usize {
-    // The search needs the reconstructed log, which fails for a history with, for example, phantom values.
+    // The search needs the reconstructed log, which fails for a history with, for example, phantom
+    // values.
     let Ok(log) = WriteLog::of(history) else { return 0 };
     let mut rejected = 0;
     for projection in RegisterHistory::of_all_keys(history, &log) {
@@ -52,7 +55,12 @@ fn assert_registers_agree(history: &ClientHistory) -> usize {
         assert_ne!(ours, SearchOutcome::GaveUp, "{}", projection.key);
         let theirs = oracle::is_register(history, projection.key);
         let key = projection.key;
-        assert_eq!(ours == SearchOutcome::Linearizable, theirs, "{key} of\n{}", history.to_json_lines());
+        assert_eq!(
+            ours == SearchOutcome::Linearizable,
+            theirs,
+            "{key} of\n{}",
+            history.to_json_lines()
+        );
         rejected += usize::from(!theirs);
     }
     rejected
@@ -89,7 +97,9 @@ fn a_thousand_corrupted_histories_are_rejected_by_both_checkers() {
         assert!(rejected_as.contains_key(&fault), "{fault:?} found no place");
     }
     let kinds: Vec<_> = rejected_as.values().flatten().collect();
-    for kind in [AnomalyKind::Phantom, AnomalyKind::Numbering, AnomalyKind::RealTime, AnomalyKind::List] {
+    for kind in
+        [AnomalyKind::Phantom, AnomalyKind::Numbering, AnomalyKind::RealTime, AnomalyKind::List]
+    {
         assert!(kinds.contains(&&kind), "nothing was rejected as {kind}");
     }
     assert!(rejected_registers >= 100, "only {rejected_registers} registers were rejected");
@@ -121,9 +131,15 @@ fn large_histories_with_many_indeterminate_writes_are_decided() {
     for shape in LARGE {
         let history = linearizable_history(shape, &mut prng);
         assert_eq!(check(&history), Ok(()));
-        // A read that misses an acknowledged write is an anomaly whatever the indeterminate writes did. In most cases the register search, which ignores revisions, detects it too.
+        // A read that misses an acknowledged write is an anomaly whatever the indeterminate writes
+        // did. In most cases the register search, which ignores revisions, detects it too.
         let mut stuck = 0;
-        for fault in [InjectedAnomaly::StaleRead, InjectedAnomaly::LostWrite, InjectedAnomaly::StaleRead, InjectedAnomaly::LostWrite] {
+        for fault in [
+            InjectedAnomaly::StaleRead,
+            InjectedAnomaly::LostWrite,
+            InjectedAnomaly::StaleRead,
+            InjectedAnomaly::LostWrite,
+        ] {
             let broken = fault.inject_into(&history, &mut prng).expect("a large history has room");
             assert!(check(&broken).is_err(), "{fault:?} in {shape:?}");
             let log = WriteLog::of(&broken).expect("every value was written");

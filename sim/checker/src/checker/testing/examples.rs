@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{AnomalyKind, HistoryAnomaly, check};
-use crate::history::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
+use crate::history::{
+    CallResult, ClientCall, ClientHistory, ClientOperation, WorkloadKey, WorkloadValue,
+};
 use mokv::types::Revision;
 
 const K: WorkloadKey = WorkloadKey(1);
 const L: WorkloadKey = WorkloadKey(2);
 
-/// Creates a history from `(call, invocation time, completion time, result)` tuples in any order. Each operation gets its own client.
+/// Creates a history from `(call, invocation time, completion time, result)` tuples in any order.
+/// Each operation gets its own client.
 fn history(operations: &[(ClientCall, u64, u64, CallResult)]) -> ClientHistory {
     let mut operations: Vec<_> = (0..)
         .zip(operations)
@@ -105,7 +108,8 @@ fn operations_that_touch_in_time_may_have_overlapped() {
 
 #[test]
 fn revisions_follow_real_time_across_keys() {
-    let violation = assert_rejected(&[(set(K, 1), 0, 1, written(2)), (set(L, 2), 5, 6, written(1))]);
+    let violation =
+        assert_rejected(&[(set(K, 1), 0, 1, written(2)), (set(L, 2), 5, 6, written(1))]);
     assert_eq!(violation.kind, AnomalyKind::RealTime);
 }
 
@@ -186,7 +190,8 @@ fn a_list_is_a_consistent_snapshot_of_all_keys() {
     assert_accepted(&with(listed(&[(K, 1, 1), (L, 2, 2)])));
     assert_accepted(&with(listed(&[(K, 3, 3), (L, 2, 2)])));
     assert_accepted(&with(listed(&[(K, 3, 3), (L, 4, 4)])));
-    // Each key alone may have had this value, but no snapshot contains revision 4 without revision 3.
+    // Each key alone may have had this value, but no snapshot contains revision 4 without
+    // revision 3.
     assert_eq!(assert_rejected(&with(listed(&[(K, 1, 1), (L, 4, 4)]))).kind, AnomalyKind::List);
     assert_eq!(assert_rejected(&with(listed(&[(K, 1, 1)]))).kind, AnomalyKind::List);
 }

@@ -1,8 +1,11 @@
-//! Generates histories that are linearizable by construction: each operation is applied to a real map at one instant between its invocation and its completion.
+//! Generates histories that are linearizable by construction: each operation is applied to a real
+//! map at one instant between its invocation and its completion.
 
 use std::collections::BTreeMap;
 
-use crate::history::{ClientCall, ClientHistory, WorkloadKey, OperationId, CallResult, WorkloadValue};
+use crate::history::{
+    CallResult, ClientCall, ClientHistory, OperationId, WorkloadKey, WorkloadValue,
+};
 use mokv::prng::Prng;
 use mokv::types::Revision;
 
@@ -63,11 +66,14 @@ enum ClientState {
 }
 
 impl HistoryGenerator {
-    /// Advances the time by 0 to 2 µs. Then either advances one client's operation, or applies or drops one indeterminate write.
+    /// Advances the time by 0 to 2 µs. Then either advances one client's operation, or applies or
+    /// drops one indeterminate write.
     fn step(&mut self, prng: &mut Prng) {
         self.now_us += prng.below(3);
         if !self.indeterminate.is_empty() && prng.below(12) == 0 {
-            let call = self.indeterminate.swap_remove(prng.below(self.indeterminate.len() as u64) as usize);
+            let call = self
+                .indeterminate
+                .swap_remove(prng.below(self.indeterminate.len() as u64) as usize);
             if prng.below(3) > 0 {
                 self.apply(call, prng);
             }
@@ -88,7 +94,8 @@ impl HistoryGenerator {
         let state = std::mem::replace(&mut self.clients[client as usize], ClientState::Idle);
         self.clients[client as usize] = match state {
             ClientState::Idle => {
-                // A client's next invocation must be strictly later than its last completion, or the two operations would count as concurrent.
+                // A client's next invocation must be strictly later than its last completion, or
+                // the two operations would count as concurrent.
                 self.now_us += 1;
                 let call = self.random_call(prng);
                 ClientState::Called(self.history.invoke(client, call, self.now_us))

@@ -1,21 +1,25 @@
-//! The reference checker for the tests: the crate `todc-utils` with two sequential specifications of mökv. One models the whole map with its revisions, the other a single register without revisions.
+//! The reference checker for the tests: the crate `todc-utils` with two sequential specifications
+//! of mökv. One models the whole map with its revisions, the other a single register without
+//! revisions.
 //!
-//! It is a textbook Wing-Gong-Lowe search without our optimizations: an indeterminate write is treated as completing after all other operations.
+//! It is a textbook Wing-Gong-Lowe search without our optimizations: an indeterminate write is
+//! treated as completing after all other operations.
 
 use std::collections::BTreeMap;
 
 use todc_utils::{Action, History as Actions, Specification, WGLChecker};
 
-use crate::history::{ClientCall, ClientHistory, WorkloadKey, CallResult, WorkloadValue};
+use crate::history::{CallResult, ClientCall, ClientHistory, WorkloadKey, WorkloadValue};
 use mokv::types::Revision;
 
 /// Returns whether a history, without its stale reads, is linearizable as a map.
 pub(super) fn is_map(history: &ClientHistory) -> bool {
     is_linearizable::<MapSpecification>(history, |call, answer| match call {
         ClientCall::StaleGet { .. } | ClientCall::Txn | ClientCall::Range => None,
-        ClientCall::Set { .. } | ClientCall::Delete { .. } | ClientCall::Get { .. } | ClientCall::List => {
-            Some((*call, answer.cloned()))
-        }
+        ClientCall::Set { .. }
+        | ClientCall::Delete { .. }
+        | ClientCall::Get { .. }
+        | ClientCall::List => Some((*call, answer.cloned())),
     })
 }
 
@@ -23,7 +27,9 @@ pub(super) fn is_map(history: &ClientHistory) -> bool {
 pub(super) fn is_register(history: &ClientHistory, key: WorkloadKey) -> bool {
     let value_of = |found: &Option<(WorkloadValue, Revision)>| found.map(|(value, _)| value);
     is_linearizable::<RegisterSpecification>(history, |call, answer| match (call, answer) {
-        (ClientCall::Set { key: of, value }, _) if *of == key => Some(RegisterOp::Write(Some(*value))),
+        (ClientCall::Set { key: of, value }, _) if *of == key => {
+            Some(RegisterOp::Write(Some(*value)))
+        }
         (ClientCall::Delete { key: of }, Some(CallResult::Read(_))) if *of == key => {
             Some(RegisterOp::Read(None))
         }
@@ -38,7 +44,8 @@ pub(super) fn is_register(history: &ClientHistory, key: WorkloadKey) -> bool {
     })
 }
 
-/// Runs the reference checker on the operations that `translate` converts. Failed operations and indeterminate reads are left out, because they had no effect.
+/// Runs the reference checker on the operations that `translate` converts. Failed operations and
+/// indeterminate reads are left out, because they had no effect.
 fn is_linearizable<S: Specification>(
     history: &ClientHistory,
     translate: impl Fn(&ClientCall, Option<&CallResult>) -> Option<S::Operation>,
@@ -61,7 +68,8 @@ fn is_linearizable<S: Specification>(
     }
     events.sort_by_key(|(sort_key, _)| *sort_key);
     let actions = events.into_iter().map(|((_, is_completion, id), operation)| {
-        let action = if is_completion { Action::Response(operation) } else { Action::Call(operation) };
+        let action =
+            if is_completion { Action::Response(operation) } else { Action::Call(operation) };
         (id, action)
     });
     WGLChecker::<S>::is_linearizable(Actions::from_actions(actions.collect()))

@@ -1,6 +1,9 @@
 //! Parses the entries of a JSON array in the format of `consul kv export`, for `mokv import`.
 //!
-//! Consul's own import matches field names in any case, ignores unknown fields, and always decodes base64, so it also accepts the response of Consul's HTTP API. But other programs write similar arrays with plain text values, and a word such as `true` is valid base64. To avoid decoding text by accident, an entry is accepted only if its fields show the encoding:
+//! Consul's own import matches field names in any case, ignores unknown fields, and always decodes
+//! base64, so it also accepts the response of Consul's HTTP API. But other programs write similar
+//! arrays with plain text values, and a word such as `true` is valid base64. To avoid decoding text
+//! by accident, an entry is accepted only if its fields show the encoding:
 //!
 //! | entry | accepted value |
 //! |---|---|
@@ -12,13 +15,14 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::{TextEncoding, ImportEntry, KeyCounter, checked_entry, decode, etcdctl};
-use crate::cli::quoting::{quote, display_name};
+use super::{ImportEntry, KeyCounter, TextEncoding, checked_entry, decode, etcdctl};
+use crate::cli::quoting::{display_name, quote};
 
 const CONSUL_EXPORT_FIELDS: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
 /// The fields that only the lines of `mokv export` have.
 const MOKV_EXPORT_FIELDS: [&str; 3] = ["encoding", "key_encoding", "ttl"];
-/// The `jq` filters that error messages recommend, for base64 values and for text values. Both produce the format of `consul kv export`, and leave out the keys that a session has locked.
+/// The `jq` filters that error messages recommend, for base64 values and for text values. Both
+/// produce the format of `consul kv export`, and leave out the keys that a session has locked.
 const JQ_FROM_BASE64: &str = "\
 map(with_entries(.key |= ascii_downcase) | select((.session // \"\") == \"\") | \
 {key, flags: (.flags // 0), value, namespace, partition})";
@@ -37,20 +41,26 @@ struct ConsulFields {
     session: Option<String>,
 }
 
-/// Parses Consul's entries, and tracks the data that was dropped from them, across all arrays of the input.
+/// Parses Consul's entries, and tracks the data that was dropped from them, across all arrays of
+/// the input.
 #[derive(Default)]
 pub(super) struct ConsulParser {
     /// Counts the keys with non-zero flags, which an import cannot store.
     flagged: KeyCounter,
     /// Counts the keys that were skipped because a session has locked them.
     locked: KeyCounter,
-    /// The namespace and the partition of the first entry. All other entries must have the same ones.
+    /// The namespace and the partition of the first entry. All other entries must have the same
+    /// ones.
     scope: Option<[String; 2]>,
 }
 
 impl ConsulParser {
-    /// Parses one entry of the array. Returns `None` for a key that a session has locked: the session is not imported, so the lock would never be released.
-    pub(super) fn parse_entry(&mut self, object: Map<String, Value>) -> Result<Option<ImportEntry>, String> {
+    /// Parses one entry of the array. Returns `None` for a key that a session has locked: the
+    /// session is not imported, so the lock would never be released.
+    pub(super) fn parse_entry(
+        &mut self,
+        object: Map<String, Value>,
+    ) -> Result<Option<ImportEntry>, String> {
         let is_exported = object.keys().all(|name| CONSUL_EXPORT_FIELDS.contains(&name.as_str()));
         let object = with_lowercase_names(object)?;
         let has = |name: &str| object.contains_key(name);
@@ -61,18 +71,21 @@ impl ConsulParser {
             return Err("these are lines of an export; take them out with `jq -c '.[]'`".to_owned());
         }
 
-        // A missing value means an empty one only in the format of `consul kv export`. If the entry has other fields, one of them might hold the value.
+        // A missing value means an empty one only in the format of `consul kv export`. If the entry
+        // has other fields, one of them might hold the value.
         if !has("key") || !has("value") && !is_exported {
             return Err("an entry needs the fields key and value".to_owned());
         }
         if !has("flags") {
-            // Later entries may be lines of `mokv export`, so if possible advise only unwrapping the array. The text filter would drop their encodings and leases.
+            // Later entries may be lines of `mokv export`, so if possible advise only unwrapping
+            // the array. The text filter would drop their encodings and leases.
             let advice = conversion_advice(if is_exported { ".[]" } else { JQ_FROM_TEXT });
             return Err(format!("without Consul's field flags, the encoding is unknown; {advice}"));
         }
 
         let ConsulFields { key, flags, value, namespace, partition, session } =
-            serde_json::from_value(object.into()).map_err(|error| display_name(error.to_string()))?;
+            serde_json::from_value(object.into())
+                .map_err(|error| display_name(error.to_string()))?;
         let value = match decode(value.unwrap_or_default(), Some(TextEncoding::Base64)) {
             Ok(value) if is_exported || is_text(&value) => value,
             Err(problem) if is_exported => return Err(format!("{problem} in {}", quote(key))),
@@ -101,7 +114,8 @@ impl ConsulParser {
         Ok(Some(entry))
     }
 
-    /// Returns a message for each kind of data that was dropped so far: flags, locked keys, the namespace and the partition.
+    /// Returns a message for each kind of data that was dropped so far: flags, locked keys, the
+    /// namespace and the partition.
     pub(super) fn describe_dropped(&self) -> impl Iterator<Item = String> {
         let flags = self.flagged.describe().map(|keys| format!("Consul's flags of {keys}"));
         let names = self.scope.iter().flatten().zip(["namespace", "partition"]);

@@ -1,10 +1,13 @@
-//! Parses the output of `etcdctl get -w json`, for `mokv import`. The JSON gateway's `/v3/kv/range` returns the same fields.
+//! Parses the output of `etcdctl get -w json`, for `mokv import`. The JSON gateway's `/v3/kv/range`
+//! returns the same fields.
 //!
 //! ```text
 //!   {"header":{...},"kvs":[{"key":BASE64,"mod_revision":2,"value":BASE64,"lease":7},...],"more":true,"count":9}
 //! ```
 //!
-//! etcdctl omits an empty value, and with `--keys-only` it omits every value. Importing `--keys-only` output would overwrite all keys with empty values. So the parser buffers keys without a value until it sees a key that has one, and fails if it never does.
+//! etcdctl omits an empty value, and with `--keys-only` it omits every value. Importing
+//! `--keys-only` output would overwrite all keys with empty values. So the parser buffers keys
+//! without a value until it sees a key that has one, and fails if it never does.
 
 use std::collections::VecDeque;
 
@@ -13,13 +16,16 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
 use super::scanner::JsonScanner;
-use super::{TextEncoding, ImportEntry, MAX_LINE_BYTES, KeyCounter, checked_entry, decode};
+use super::{ImportEntry, KeyCounter, MAX_LINE_BYTES, TextEncoding, checked_entry, decode};
 use crate::cli::bulk::request_window::BatchedWrite;
 use crate::cli::quoting::quote;
 
-/// The field names of a range response, including their quotes. Any of them may come first, because a tool may have sorted the fields or left some out.
-pub(super) const RESPONSE_FIELDS: [&str; 4] = [r#""header""#, r#""kvs""#, r#""count""#, r#""more""#];
-/// The fields that identify an object as an etcd key-value pair when it appears outside of a range response.
+/// The field names of a range response, including their quotes. Any of them may come first, because
+/// a tool may have sorted the fields or left some out.
+pub(super) const RESPONSE_FIELDS: [&str; 4] =
+    [r#""header""#, r#""kvs""#, r#""count""#, r#""more""#];
+/// The fields that identify an object as an etcd key-value pair when it appears outside of a range
+/// response.
 pub(super) const KEY_VALUE_FIELDS: [&str; 2] = ["create_revision", "mod_revision"];
 pub(super) const BARE_KEYS_MESSAGE: &str = "\
 these are keys of etcd, in base64; import the whole output of etcdctl, or convert the file with \
@@ -86,7 +92,8 @@ impl EtcdctlParser {
 
     /// Returns the next key without a lease, or `None` at the end of the response.
     ///
-    /// Keys with a lease are skipped and counted in `leased`. The response does not say how long their leases had left, and a lock that was imported without a lease would be held forever.
+    /// Keys with a lease are skipped and counted in `leased`. The response does not say how long
+    /// their leases had left, and a lock that was imported without a lease would be held forever.
     pub(super) fn next(
         &mut self,
         input: &mut JsonScanner<'_>,
@@ -105,11 +112,17 @@ impl EtcdctlParser {
                 }
                 EtcdctlPosition::InKvs { .. } => EtcdctlPosition::AfterValue,
                 EtcdctlPosition::AfterValue if input.consume_if(b',')? => {
-                    EtcdctlPosition::AfterName(input.read_json().map_err(|_| "expected a field after the ,")?)
+                    EtcdctlPosition::AfterName(
+                        input.read_json().map_err(|_| "expected a field after the ,")?,
+                    )
                 }
                 EtcdctlPosition::AfterValue if input.consume_if(b'}')? => EtcdctlPosition::End,
-                EtcdctlPosition::AfterValue => return Err("expected , or } after a field".to_owned()),
-                EtcdctlPosition::End if !self.buffered.is_empty() => return Err(NO_VALUES_MESSAGE.to_owned()),
+                EtcdctlPosition::AfterValue => {
+                    return Err("expected , or } after a field".to_owned());
+                }
+                EtcdctlPosition::End if !self.buffered.is_empty() => {
+                    return Err(NO_VALUES_MESSAGE.to_owned());
+                }
                 EtcdctlPosition::End if self.has_count && !self.has_kvs => {
                     return Err("it has a count, and no keys; get the keys too".to_owned());
                 }
@@ -118,7 +131,11 @@ impl EtcdctlParser {
         }
     }
 
-    fn read_field(&mut self, name: &str, input: &mut JsonScanner<'_>) -> Result<EtcdctlPosition, String> {
+    fn read_field(
+        &mut self,
+        name: &str,
+        input: &mut JsonScanner<'_>,
+    ) -> Result<EtcdctlPosition, String> {
         if !input.consume_if(b':')? {
             return Err(format!("expected : after {}", quote(name)));
         }

@@ -1,4 +1,5 @@
-//! Reads only the keys from an existing export file. Each export compares its keys with those of the whole file that it replaces, so this reader skips the values to stay fast.
+//! Reads only the keys from an existing export file. Each export compares its keys with those of
+//! the whole file that it replaces, so this reader skips the values to stay fast.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -17,7 +18,8 @@ pub(in crate::cli::commands) struct ExportedKey {
     pub(in crate::cli::commands) is_leased: bool,
 }
 
-/// Calls `on_key` for every key in `input`. Returns the number of lines that are neither export lines, comments nor empty.
+/// Calls `on_key` for every key in `input`. Returns the number of lines that are neither export
+/// lines, comments nor empty.
 pub(in crate::cli::commands) fn for_each_key(
     input: impl Read,
     mut on_key: impl FnMut(ExportedKey),

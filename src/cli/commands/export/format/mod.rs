@@ -1,6 +1,10 @@
-//! Defines the lines that `mokv export` writes, and parses the three formats that `mokv import` reads: those JSON Lines, the array of `consul kv export`, and the JSON output of `etcdctl get`.
+//! Defines the lines that `mokv export` writes, and parses the three formats that `mokv import`
+//! reads: those JSON Lines, the array of `consul kv export`, and the JSON output of `etcdctl get`.
 //!
-//! The reader detects the format from the start of each line, so files of different formats may be concatenated. It holds only one line or one entry in memory at a time. It never guesses an encoding: if a value could be text or base64, it fails, and the error says how to convert the file in either case.
+//! The reader detects the format from the start of each line, so files of different formats may be
+//! concatenated. It holds only one line or one entry in memory at a time. It never guesses an
+//! encoding: if a value could be text or base64, it fails, and the error says how to convert the
+//! file in either case.
 
 mod consul;
 mod etcdctl;
@@ -19,17 +23,18 @@ use mokv_client::KeyValue;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
 use crate::cli::bulk::request_window::BatchedWrite;
+use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
 use crate::cli::commands::lease;
 use crate::cli::input::values;
-use crate::cli::quoting::{quote, display_name};
+use crate::cli::quoting::{display_name, quote};
 use crate::server::MAX_KEY_BYTES;
 use consul::ConsulParser;
 pub(super) use keys::{ExportedKey, for_each_key};
 use scanner::JsonScanner;
 
-/// The maximum length of an input line. It fits the longest key and value even if every byte is escaped as `\u0000`.
+/// The maximum length of an input line. It fits the longest key and value even if every byte is
+/// escaped as `\u0000`.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_STORED_BYTES) + 1024;
 /// The longest time to live that servers grant.
 const MAX_TTL_SECONDS: u64 = 9_000_000_000;
@@ -52,7 +57,8 @@ pub(in crate::cli::commands) struct LeaseExpiry {
     pub(super) seconds: u64,
 }
 
-/// One line of an export. Unknown fields are rejected: etcdctl's JSON also has `key` and `value`, but in base64, which would otherwise be imported as text.
+/// One line of an export. Unknown fields are rejected: etcdctl's JSON also has `key` and `value`,
+/// but in base64, which would otherwise be imported as text.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::cli::commands) struct ExportLine<Revision, Value = String> {
@@ -61,7 +67,8 @@ pub(in crate::cli::commands) struct ExportLine<Revision, Value = String> {
     key_encoding: Option<TextEncoding>,
     value: Value,
     encoding: Option<TextEncoding>,
-    /// The key's `mod_revision`. An import ignores it, and accepts any JSON type here, because other tools may have converted it.
+    /// The key's `mod_revision`. An import ignores it, and accepts any JSON type here, because
+    /// other tools may have converted it.
     revision: Option<Revision>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
@@ -77,7 +84,8 @@ enum TextEncoding {
     Base64,
 }
 
-/// An iterator over the entries in the input of an import. Each error names its line. The caller must stop at the first error.
+/// An iterator over the entries in the input of an import. Each error names its line. The caller
+/// must stop at the first error.
 pub struct ImportReader<'a> {
     input: JsonScanner<'a>,
     state: ImportReaderState,
@@ -108,7 +116,10 @@ impl BatchedWrite for ImportEntry {
 }
 
 impl ExportLine<i64> {
-    pub(in crate::cli::commands) fn new(pair: &KeyValue, expiry: Option<LeaseExpiry>) -> ExportLine<i64> {
+    pub(in crate::cli::commands) fn new(
+        pair: &KeyValue,
+        expiry: Option<LeaseExpiry>,
+    ) -> ExportLine<i64> {
         let (key, key_encoding) = encode(&pair.key);
         let (value, encoding) = encode(&pair.value);
         ExportLine {
@@ -127,10 +138,16 @@ impl<'a> ImportReader<'a> {
     /// Creates a reader for `input`, which is UTF-8, or UTF-16 with a byte order mark.
     pub fn new(input: impl Read + 'a) -> ImportReader<'a> {
         let (consul, leased) = Default::default();
-        ImportReader { input: JsonScanner::new(input), state: ImportReaderState::JsonLines, consul, leased }
+        ImportReader {
+            input: JsonScanner::new(input),
+            state: ImportReaderState::JsonLines,
+            consul,
+            leased,
+        }
     }
 
-    /// Returns a message for each kind of data that the reader has dropped so far, such as Consul's flags or etcdctl's keys with a lease.
+    /// Returns a message for each kind of data that the reader has dropped so far, such as Consul's
+    /// flags or etcdctl's keys with a lease.
     pub(super) fn describe_dropped(&self) -> impl Iterator<Item = String> {
         let leased = self.leased.describe();
         let reason = "etcdctl's output does not say when a lease ends";
@@ -141,7 +158,9 @@ impl<'a> ImportReader<'a> {
     fn read_entry(&mut self) -> Result<Option<ImportEntry>, String> {
         loop {
             match &mut self.state {
-                ImportReaderState::JsonLines if self.input.skip_space()?.is_none() => return Ok(None),
+                ImportReaderState::JsonLines if self.input.skip_space()?.is_none() => {
+                    return Ok(None);
+                }
                 ImportReaderState::JsonLines if self.input.consume_if(b'[')? => {
                     self.state = ImportReaderState::ConsulArray { is_first: true };
                 }
@@ -151,7 +170,11 @@ impl<'a> ImportReader<'a> {
                     }
                 }
                 ImportReaderState::ConsulArray { is_first } => {
-                    if !self.input.advance_to_element(std::mem::take(is_first)).map_err(invalid_array_message)? {
+                    if !self
+                        .input
+                        .advance_to_element(std::mem::take(is_first))
+                        .map_err(invalid_array_message)?
+                    {
                         self.state = ImportReaderState::JsonLines;
                         continue;
                     }
@@ -170,7 +193,9 @@ impl<'a> ImportReader<'a> {
         }
     }
 
-    /// Reads and parses one line. Returns `None` for a comment. Also returns `None` if the line begins a response of etcdctl; it then consumes the name of the first field, and switches to that format.
+    /// Reads and parses one line. Returns `None` for a comment. Also returns `None` if the line
+    /// begins a response of etcdctl; it then consumes the name of the first field, and switches to
+    /// that format.
     fn read_line(&mut self) -> Result<Option<ImportEntry>, String> {
         let mut line = Vec::new();
         let line_number = self.input.line;
@@ -178,7 +203,9 @@ impl<'a> ImportReader<'a> {
             self.input.skip_space()?;
             let name = self.input.consume_prefix_of(&etcdctl::RESPONSE_FIELDS)?;
             if etcdctl::RESPONSE_FIELDS.contains(&name.as_str()) {
-                self.state = ImportReaderState::EtcdctlResponse(etcdctl::EtcdctlParser::new(name.trim_matches('"')));
+                self.state = ImportReaderState::EtcdctlResponse(etcdctl::EtcdctlParser::new(
+                    name.trim_matches('"'),
+                ));
                 return Ok(None);
             }
 
@@ -190,7 +217,10 @@ impl<'a> ImportReader<'a> {
         }
 
         self.input.read_line(&mut line)?;
-        parse_line(str::from_utf8(&line).map_err(|_| format!("it is not valid UTF-8; {LINE_FORMAT_HINT}"))?)
+        parse_line(
+            str::from_utf8(&line)
+                .map_err(|_| format!("it is not valid UTF-8; {LINE_FORMAT_HINT}"))?,
+        )
     }
 }
 
@@ -231,7 +261,8 @@ fn invalid_array_message(cause: String) -> String {
     format!("{cause}; give an array as `consul kv export` writes it, or {LINE_FORMAT_HINT}")
 }
 
-/// Returns a line without its byte order mark, surrounding white space and trailing comma, or `None` if it is empty or a comment.
+/// Returns a line without its byte order mark, surrounding white space and trailing comma, or
+/// `None` if it is empty or a comment.
 fn content_of(line: &str) -> Option<&str> {
     // In concatenated files, a byte order mark can appear at the start of any line.
     let line = line.trim_start_matches('\u{feff}').trim().trim_end_matches(',');
@@ -262,11 +293,14 @@ fn parse_line(line: &str) -> Result<Option<ImportEntry>, String> {
             ));
         }
     };
-    let entry = checked_entry(decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?)?;
+    let entry =
+        checked_entry(decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?)?;
     Ok(Some(ImportEntry { expiry, ..entry }))
 }
 
-/// Returns the error message for a line that failed to parse. A line with the fields of etcd or Consul gets specific advice: a user who merely removed the unknown fields would import the base64 values as text.
+/// Returns the error message for a line that failed to parse. A line with the fields of etcd or
+/// Consul gets specific advice: a user who merely removed the unknown fields would import the
+/// base64 values as text.
 fn explain_invalid_line(line: &str, error: &serde_json::Error) -> String {
     let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(line).unwrap_or_default();
     let has = |name: &str| fields.keys().any(|field| field.eq_ignore_ascii_case(name));
@@ -277,11 +311,13 @@ fn explain_invalid_line(line: &str, error: &serde_json::Error) -> String {
     } else if has("flags") {
         "this is an entry of Consul; put the entries into an array with `jq -s .`".to_owned()
     } else {
-        format!("{}; {LINE_FORMAT_HINT}", display_name(error.to_string())).replace(" line 1 column ", " column ")
+        format!("{}; {LINE_FORMAT_HINT}", display_name(error.to_string()))
+            .replace(" line 1 column ", " column ")
     }
 }
 
-/// Returns an entry without a lease. Fails if no server would accept the size of the key or the value.
+/// Returns an entry without a lease. Fails if no server would accept the size of the key or the
+/// value.
 fn checked_entry(key: Bytes, value: Bytes) -> Result<ImportEntry, String> {
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         return Err(format!("the key has {} bytes; give 1 to {MAX_KEY_BYTES}", key.len()));

@@ -1,6 +1,8 @@
 //! Reads the input of `mokv import` incrementally, and counts its lines for error messages.
 //!
-//! etcdctl prints a whole store on one line, which may not fit into memory. So the scanner walks through the outer arrays and objects itself, and passes only one element at a time to the JSON parser.
+//! etcdctl prints a whole store on one line, which may not fit into memory. So the scanner walks
+//! through the outer arrays and objects itself, and passes only one element at a time to the JSON
+//! parser.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -42,7 +44,8 @@ impl<'a> JsonScanner<'a> {
         Err(too_long_message())
     }
 
-    /// Skips white space, and consumes the next byte if it equals `punctuation`. Returns whether it did.
+    /// Skips white space, and consumes the next byte if it equals `punctuation`. Returns whether it
+    /// did.
     pub(super) fn consume_if(&mut self, punctuation: u8) -> Result<bool, String> {
         let is_next = self.skip_space()? == Some(punctuation);
         if is_next {
@@ -65,7 +68,8 @@ impl<'a> JsonScanner<'a> {
         Ok(taken)
     }
 
-    /// Appends the rest of the current line to `line`. The newline is not consumed, so that a parse error is still reported with this line's number.
+    /// Appends the rest of the current line to `line`. The newline is not consumed, so that a parse
+    /// error is still reported with this line's number.
     pub(super) fn read_line(&mut self, line: &mut Vec<u8>) -> Result<(), String> {
         while line.len() < MAX_LINE_BYTES {
             let buffered = self.text.fill_buf().map_err(|error| error.to_string())?;
@@ -79,7 +83,8 @@ impl<'a> JsonScanner<'a> {
         Err(too_long_message())
     }
 
-    /// Advances to the next object in an array, and returns true. At the end of the array, consumes the `]` and returns false.
+    /// Advances to the next object in an array, and returns true. At the end of the array, consumes
+    /// the `]` and returns false.
     pub(super) fn advance_to_element(&mut self, is_first: bool) -> Result<bool, String> {
         let is_separated = is_first || self.consume_if(b',')?;
         match self.skip_space()? {
@@ -91,7 +96,8 @@ impl<'a> JsonScanner<'a> {
         }
     }
 
-    /// Parses an object or a string. Other JSON values are not safe to read this way, because the parser may consume a byte beyond their end.
+    /// Parses an object or a string. Other JSON values are not safe to read this way, because the
+    /// parser may consume a byte beyond their end.
     pub(super) fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, String> {
         let mut text = self.by_ref().take(MAX_LINE_BYTES as u64);
         let value = T::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
@@ -112,7 +118,8 @@ impl<'a> JsonScanner<'a> {
 
         let mut word = String::new();
         while word.len() < MAX_SCALAR_BYTES
-            && let Some(byte) = self.peek()?.filter(|next| next.is_ascii_alphanumeric() || *next == b'.')
+            && let Some(byte) =
+                self.peek()?.filter(|next| next.is_ascii_alphanumeric() || *next == b'.')
         {
             word.push(byte.into());
             self.text.consume(1);

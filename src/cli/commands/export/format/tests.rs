@@ -34,8 +34,10 @@ fn only_the_line_of_a_leased_key_has_its_expiry() {
         assert_eq!(read(text.as_bytes()), Ok(vec![ImportEntry { expiry, ..permanent("k", "v") }]));
     }
 
-    // A stale read does not return the remaining time of a lease. Its line has a lease but no ttl, and must not be imported as a key that never expires.
-    let text = serde_json::to_string(&ExportLine::new(&KeyValue { lease: 2, ..pair }, None)).unwrap();
+    // A stale read does not return the remaining time of a lease. Its line has a lease but no ttl,
+    // and must not be imported as a key that never expires.
+    let text =
+        serde_json::to_string(&ExportLine::new(&KeyValue { lease: 2, ..pair }, None)).unwrap();
     assert!(read(text.as_bytes()).is_err(), "{text}");
 }
 

@@ -1,4 +1,5 @@
-//! Writes the keys of an export file into a cluster, in batches of one transaction each: `mokv import`.
+//! Writes the keys of an export file into a cluster, in batches of one transaction each:
+//! `mokv import`.
 
 mod existing;
 
@@ -18,16 +19,16 @@ use rustix::fs::{FileType, fstat};
 use tokio::sync::{mpsc, watch};
 
 use super::format::{ImportEntry, ImportReader};
-use super::leases::ImportedLeases;
 use super::key_progress_bar;
+use super::leases::ImportedLeases;
 use super::old_file::is_backup;
-use crate::cli::client::ClientArgs;
-use crate::cli::bulk::txn_limits::{MAX_BATCH_BYTES, is_too_large};
 use crate::cli::bulk::request_window::{BatchStopwatch, BatchedWrite, batches, write_batches};
+use crate::cli::bulk::txn_limits::{MAX_BATCH_BYTES, is_too_large};
+use crate::cli::client::ClientArgs;
+use crate::cli::compression;
 use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::with_path;
 use crate::cli::output::{OutputFormat, print_rows};
-use crate::cli::compression;
 use crate::cli::quoting::{SuggestedCommand, display_name};
 use existing::ValueComparer;
 
@@ -73,7 +74,8 @@ pub(crate) struct ImportArgs {
 /// The number of batches that the reader thread may parse ahead of the writes.
 const READ_AHEAD_BATCHES: usize = 2;
 
-/// The entries of one transaction, by key. It is a map because a transaction may put each key only once.
+/// The entries of one transaction, by key. It is a map because a transaction may put each key only
+/// once.
 type ImportBatch<'a> = BTreeMap<&'a Bytes, &'a ImportEntry>;
 
 /// The state that the batches of an import share.
@@ -93,11 +95,13 @@ struct ImportCounts {
     entries: u64,
     /// The entries that were skipped because their key exists and they may not overwrite it.
     skipped: u64,
-    /// The entries with a lease that were skipped because the user lacks the permission to check whether their key exists.
+    /// The entries with a lease that were skipped because the user lacks the permission to check
+    /// whether their key exists.
     unreadable: u64,
     /// The entries that were skipped because their lease has ended.
     expired: u64,
-    /// The keys that already had the imported value and a lease. They are not written, so they keep that lease.
+    /// The keys that already had the imported value and a lease. They are not written, so they keep
+    /// that lease.
     kept_leases: u64,
 }
 
@@ -118,7 +122,8 @@ impl ImportCounts {
     }
 }
 
-/// Returns the error for a regular file that has an invalid line. If the file is really a backup or a packed file, the error says that instead of describing the line.
+/// Returns the error for a regular file that has an invalid line. If the file is really a backup or
+/// a packed file, the error says that instead of describing the line.
 fn invalid_file_error(path: &Path, problem: String) -> CliError {
     if is_backup(path) {
         let advice = SuggestedCommand::local("export").option("from", path);
@@ -140,7 +145,8 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         Box::new(io::stdin())
     } else {
         let mut file = File::open(path).map_err(|error| with_path(path, error))?;
-        // Parse a regular file completely before the first write, so that an invalid line or an oversized value changes nothing. A pipe can be read only once.
+        // Parse a regular file completely before the first write, so that an invalid line or an
+        // oversized value changes nothing. A pipe can be read only once.
         if path.is_file() {
             for entry in ImportReader::new(&file) {
                 let entry = entry.map_err(|problem| invalid_file_error(path, problem));
@@ -182,9 +188,11 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     importer.print()
 }
 
-/// Parses the input on its own thread, and returns the stream of its batches. A blocking read from an idle pipe would otherwise keep the runtime from handling the responses in flight.
+/// Parses the input on its own thread, and returns the stream of its batches. A blocking read from
+/// an idle pipe would otherwise keep the runtime from handling the responses in flight.
 ///
-/// After each batch, `dropped` receives the descriptions of all data that the parser has dropped so far.
+/// After each batch, `dropped` receives the descriptions of all data that the parser has dropped so
+/// far.
 fn read_batches(
     input: impl Read + Send + 'static,
     dropped: watch::Sender<Vec<String>>,
@@ -199,7 +207,8 @@ fn read_batches(
             let batch = batches.next();
             dropped.send_replace(pairs.borrow().describe_dropped().collect());
 
-            // A parse error ends the iterator early. Send the error in place of the batch that it cut short.
+            // A parse error ends the iterator early. Send the error in place of the batch that it
+            // cut short.
             let Some(batch) = problem.take().map(Err).or(batch.map(Ok)) else { return };
             if sender.blocking_send(batch).is_err() {
                 return;
@@ -209,7 +218,9 @@ fn read_batches(
     stream::poll_fn(move |cx| receiver.poll_recv(cx))
 }
 
-/// Fails if stdin is a device such as `/dev/null`, as it is in cron jobs and in `docker exec` without `-i`. The import would otherwise succeed without any key. An empty pipe or file is accepted, because it may be an export of zero keys.
+/// Fails if stdin is a device such as `/dev/null`, as it is in cron jobs and in `docker exec`
+/// without `-i`. The import would otherwise succeed without any key. An empty pipe or file is
+/// accepted, because it may be an export of zero keys.
 fn check_stdin() -> Result<(), CliError> {
     let stdin = io::stdin();
     if stdin.is_terminal() {
@@ -223,7 +234,8 @@ fn check_stdin() -> Result<(), CliError> {
 }
 
 impl KeyImporter<'_> {
-    /// Imports `entries` with one write transaction, and adds them to the totals if that succeeds. Leaves out the keys that already have their value, or that must not be overwritten.
+    /// Imports `entries` with one write transaction, and adds them to the totals if that succeeds.
+    /// Leaves out the keys that already have their value, or that must not be overwritten.
     async fn import_batch(
         &self,
         client: &Client,
@@ -240,7 +252,8 @@ impl KeyImporter<'_> {
             }
         }
 
-        // Find out which keys exist. With `--if-absent` and no leases, that is unnecessary: the compare on each put skips an existing key.
+        // Find out which keys exist. With `--if-absent` and no leases, that is unnecessary: the
+        // compare on each put skips an existing key.
         let mut existing = Vec::new();
         if !self.args.if_absent || batch.values().any(|entry| entry.expiry.is_some()) {
             match existing::find(client, &batch).await? {
@@ -256,7 +269,9 @@ impl KeyImporter<'_> {
             stopwatch.lap();
         }
 
-        // Remove the entries that need no write. Putting an equal value would detach a lock's key from its holder's lease. An entry that may not overwrite its key is removed too, or the import would grant a lease that no key uses.
+        // Remove the entries that need no write. Putting an equal value would detach a lock's key
+        // from its holder's lease. An entry that may not overwrite its key is removed too, or the
+        // import would grant a lease that no key uses.
         for pair in &existing {
             let Some(entry) = batch.get(&pair.key) else { continue };
             if pair.is_equal {
@@ -274,19 +289,30 @@ impl KeyImporter<'_> {
         self.bar.inc(counts.entries);
 
         for pair in existing.iter().filter(|pair| pair.has_lease && batch.contains_key(&pair.key)) {
-            self.warn(&format!("{} has lost its lease, and no longer expires", display_name(&pair.key)));
+            self.warn(&format!(
+                "{} has lost its lease, and no longer expires",
+                display_name(&pair.key)
+            ));
         }
         Ok(())
     }
 
-    /// Removes the entries with a lease whose keys the user may not read, and returns their number. The put of such an entry is guarded by a compare, which needs read permission, so the server would reject the whole batch.
-    async fn drop_unreadable(&self, client: &Client, batch: &mut ImportBatch<'_>) -> Result<u64, Error> {
+    /// Removes the entries with a lease whose keys the user may not read, and returns their number.
+    /// The put of such an entry is guarded by a compare, which needs read permission, so the server
+    /// would reject the whole batch.
+    async fn drop_unreadable(
+        &self,
+        client: &Client,
+        batch: &mut ImportBatch<'_>,
+    ) -> Result<u64, Error> {
         if !self.has_warned_unreadable.replace(true) {
             self.warn("this user may not read all these keys, so equal ones are written too, and lose any lease");
         }
 
         let len_before = batch.len();
-        for entry in Vec::from_iter(batch.values().copied().filter(|candidate| candidate.expiry.is_some())) {
+        for entry in
+            Vec::from_iter(batch.values().copied().filter(|candidate| candidate.expiry.is_some()))
+        {
             match client.range(RangeRequest::new(&entry.key).count_only()).await {
                 Err(error) if error.is_permission_denied() => _ = batch.remove(&entry.key),
                 read => drop(read?),
@@ -295,7 +321,8 @@ impl KeyImporter<'_> {
         Ok((len_before - batch.len()) as u64)
     }
 
-    /// Grants the leases that `batch` needs, and writes it in one transaction. Removes the entries whose lease has ended.
+    /// Grants the leases that `batch` needs, and writes it in one transaction. Removes the entries
+    /// whose lease has ended.
     async fn write(
         &self,
         client: &Client,
@@ -314,18 +341,20 @@ impl KeyImporter<'_> {
                 return Ok(());
             }
 
-            let puts = batch
-                .values()
-                .filter_map(|entry| Some(put_op(entry, self.leases.lease_for(entry)?, self.args.if_absent)));
+            let puts = batch.values().filter_map(|entry| {
+                Some(put_op(entry, self.leases.lease_for(entry)?, self.args.if_absent))
+            });
             match client.txn(TxnRequest { success: puts.collect(), ..TxnRequest::new() }).await {
-                // A lease that was granted for an earlier batch may have expired since. Find it, and retry without its entries.
+                // A lease that was granted for an earlier batch may have expired since. Find it,
+                // and retry without its entries.
                 Err(error) if error.is_not_found() => {
                     if !self.leases.mark_ended(client, batch.values().copied()).await? {
                         return Err(error);
                     }
                 }
                 response => {
-                    counts.skipped += response?.inner().filter(|inner| !inner.succeeded).count() as u64;
+                    counts.skipped +=
+                        response?.inner().filter(|inner| !inner.succeeded).count() as u64;
                     return Ok(());
                 }
             }
@@ -363,12 +392,15 @@ impl KeyImporter<'_> {
     }
 }
 
-/// Returns whether an entry may overwrite an existing key. An entry with a lease never may: the exported lock or registration may have a new holder, whose key would move to the imported lease and expire although the holder keeps renewing its own.
+/// Returns whether an entry may overwrite an existing key. An entry with a lease never may: the
+/// exported lock or registration may have a new holder, whose key would move to the imported lease
+/// and expire although the holder keeps renewing its own.
 fn may_overwrite(entry: &ImportEntry, if_absent: bool) -> bool {
     !if_absent && entry.expiry.is_none()
 }
 
-/// Returns the operation that writes `entry`. If the entry may not overwrite, the put is guarded by a compare, because another client can create the key after the import has checked it.
+/// Returns the operation that writes `entry`. If the entry may not overwrite, the put is guarded by
+/// a compare, because another client can create the key after the import has checked it.
 fn put_op(entry: &ImportEntry, lease: i64, if_absent: bool) -> RequestOp {
     let put = PutRequest::new(&entry.key, entry.value.clone()).lease(lease);
     if may_overwrite(entry, if_absent) {
@@ -377,14 +409,16 @@ fn put_op(entry: &ImportEntry, lease: i64, if_absent: bool) -> RequestOp {
     TxnRequest::new().when(Compare::absent(&entry.key)).then(put).into()
 }
 
-/// Fails if `entry` is too large for the servers. They do not publish their limit, so this sends the put in the failure branch of a transaction without compares, where it never runs.
+/// Fails if `entry` is too large for the servers. They do not publish their limit, so this sends
+/// the put in the failure branch of a transaction without compares, where it never runs.
 async fn check_size(client: &Client, entry: ImportEntry, if_absent: bool) -> Result<(), Error> {
     if entry.bytes() <= MAX_BATCH_BYTES {
         return Ok(());
     }
     let failure = vec![put_op(&entry, 0, if_absent)];
     let result = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
-    // A denied permission is not an error here: the import skips an entry with a lease if the user may not read its key.
+    // A denied permission is not an error here: the import skips an entry with a lease if the user
+    // may not read its key.
     if entry.expiry.is_some() && result.as_ref().is_err_and(Error::is_permission_denied) {
         return Ok(());
     }

@@ -1,4 +1,5 @@
-//! Runs the mirror against a model of two clusters, under random writes, leases, compactions and faults.
+//! Runs the mirror against a model of two clusters, under random writes, leases, compactions and
+//! faults.
 
 mod model;
 
@@ -12,8 +13,8 @@ use bytes::Bytes;
 use mokv::prng::Prng;
 
 use super::follower::{MirrorFollower, MirrorStage};
-use super::ledger::{MirroredChange, MirrorConflict};
 use super::initial_scan::{ExistingKeyArgs, scan_target};
+use super::ledger::{MirrorConflict, MirroredChange};
 use model::{Model, Source, TTL_MS, Target, World};
 
 const SEEDS: u64 = 60;
@@ -105,7 +106,8 @@ impl Load {
     }
 }
 
-/// Returns a source with keys, and a target that has some of them, as if an earlier mirror had copied them.
+/// Returns a source with keys, and a target that has some of them, as if an earlier mirror had
+/// copied them.
 fn world(seed: u64, load: &mut Load) -> World {
     let source = Source::default();
     let target = Target::default();
@@ -197,5 +199,8 @@ fn check(seed: u64, World { source, target, .. }: &World, conflicts: Vec<MirrorC
 fn the_target_ends_as_the_source_apart_from_the_writes_of_its_own_clients() {
     let worlds = Vec::from_iter((0..SEEDS).map(run));
     assert!(worlds.iter().any(|world| world.target.expired_keys > 0), "no lease has expired");
-    assert!(worlds.iter().all(|world| !world.target.foreign_writes.is_empty()), "a target had no writer");
+    assert!(
+        worlds.iter().all(|world| !world.target.foreign_writes.is_empty()),
+        "a target had no writer"
+    );
 }

@@ -1,4 +1,5 @@
-//! Models the source and the target of a mirror as two in-memory stores, behind a network that delays calls and loses responses.
+//! Models the source and the target of a mirror as two in-memory stores, behind a network that
+//! delays calls and loses responses.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +15,10 @@ use mokv_client::etcdserverpb::response_op::Response;
 use mokv_client::etcdserverpb::{ResponseHeader, ResponseOp, TxnResponse};
 use mokv_client::{Compare, Error, KeyValue, RangeRequest, TxnRequest};
 
+use super::super::environment::{
+    MirrorEnvironment, MirrorError, MirrorStream, SourceListing, SourceUpdate,
+};
 use super::super::ledger::MirroredChange;
-use super::super::environment::{MirrorError, MirrorStream, SourceListing, MirrorEnvironment, SourceUpdate};
 
 /// The time to live of every lease.
 pub(super) const TTL_MS: u64 = 3_000;
@@ -36,7 +39,8 @@ pub(super) struct Source {
     pub(super) keys: BTreeMap<Bytes, (u64, MirroredChange)>,
     pub(super) leases: BTreeSet<i64>,
     pub(super) down_until_ms: u64,
-    /// True if history requests fail, as they do on an old etcd for a user who may read only a prefix.
+    /// True if history requests fail, as they do on an old etcd for a user who may read only a
+    /// prefix.
     pub(super) has_no_history: bool,
     log: Vec<(u64, MirroredChange)>,
 }
@@ -48,7 +52,8 @@ pub(super) struct Target {
     pub(super) leases: BTreeMap<i64, u64>,
     pub(super) down_until_ms: u64,
     pub(super) max_writes: usize,
-    /// The keys that other clients have put or deleted in the target, each with the source's revision at that time.
+    /// The keys that other clients have put or deleted in the target, each with the source's
+    /// revision at that time.
     pub(super) foreign_writes: BTreeMap<Bytes, u64>,
     /// The number of keys that were deleted because their lease expired.
     pub(super) expired_keys: usize,
@@ -100,9 +105,11 @@ impl Target {
         let mut responses = Vec::new();
         for operation in if succeeded { request.success } else { request.failure } {
             match operation.request.unwrap() {
-                Request::RequestPut(it) => {
-                    writes.push(MirroredChange { key: it.key, value: Some(it.value), lease: it.lease })
-                }
+                Request::RequestPut(it) => writes.push(MirroredChange {
+                    key: it.key,
+                    value: Some(it.value),
+                    lease: it.lease,
+                }),
                 Request::RequestDeleteRange(it) => {
                     writes.push(MirroredChange { key: it.key, value: None, lease: 0 })
                 }
@@ -174,8 +181,12 @@ impl Model {
         RefMut::map(self.0.borrow_mut(), |world| &mut world.source)
     }
 
-    /// Runs a call on the target, with a delay before the request arrives and another before the response does.
-    async fn call<T>(&self, call: impl FnOnce(&mut World) -> Result<T, Error>) -> Result<T, MirrorError> {
+    /// Runs a call on the target, with a delay before the request arrives and another before the
+    /// response does.
+    async fn call<T>(
+        &self,
+        call: impl FnOnce(&mut World) -> Result<T, Error>,
+    ) -> Result<T, MirrorError> {
         self.delay().await;
         let is_down = self.now_ms() < self.0.borrow().target.down_until_ms;
         let answer = if is_down { Err(unavailable()) } else { call(&mut self.0.borrow_mut()) };

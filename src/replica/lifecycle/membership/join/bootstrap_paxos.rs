@@ -1,4 +1,6 @@
-//! Lets servers agree on the id and the first log entry of a new cluster, by single-decree Paxos (Lamport, "Paxos Made Simple"). The messages are push-pulls: request-response exchanges that need no common cluster.
+//! Lets servers agree on the id and the first log entry of a new cluster, by single-decree Paxos
+//! (Lamport, "Paxos Made Simple"). The messages are push-pulls: request-response exchanges that
+//! need no common cluster.
 //!
 //! ```text
 //!   proposer: the highest-ranked candidate                each other server
@@ -10,42 +12,65 @@
 //!             <─────────────────────────────────────────> each server that sees a quorum with it enters the cluster
 //! ```
 //!
-//! Every message carries the durable Paxos state of its sender. So a lost message needs no handling, and a proposer that restarts continues its ballot. If it stays down, the next candidate completes its entry or replaces it. No server has a cluster before an entry is chosen. Clocks only decide which server proposes, and when.
+//! Every message carries the durable Paxos state of its sender. So a lost message needs no
+//! handling, and a proposer that restarts continues its ballot. If it stays down, the next
+//! candidate completes its entry or replaces it. No server has a cluster before an entry is chosen.
+//! Clocks only decide which server proposes, and when.
 //!
-//! Restored servers take part in the same way, together with empty servers. Their entry names the state of the proposer's restored store. The entry is chosen only once a voter with that state has accepted it, so the data is sure to reach the cluster. Entries from different backups do not compete: a restore replaces any other cluster.
+//! Restored servers take part in the same way, together with empty servers. Their entry names the
+//! state of the proposer's restored store. The entry is chosen only once a voter with that state
+//! has accepted it, so the data is sure to reach the cluster. Entries from different backups do not
+//! compete: a restore replaces any other cluster.
 //!
-//! The initial members of a restored cluster vote from the first entry on. A member with a different state, or none, receives the snapshot from the leader before it acknowledges anything. A majority waits for the other expected servers for 5 s, plus 1 s for each 20 MB of data. A server that starts later joins as usual.
+//! The initial members of a restored cluster vote from the first entry on. A member with a
+//! different state, or none, receives the snapshot from the leader before it acknowledges anything.
+//! A majority waits for the other expected servers for 5 s, plus 1 s for each 20 MB of data. A
+//! server that starts later joins as usual.
 //!
-//! In a migration, a server with the data of a frozen etcd counts only servers with the same data. A majority of those proves that etcd has committed no thaw since. Other servers neither help nor block the bootstrap, and take their reserved member entries later.
+//! In a migration, a server with the data of a frozen etcd counts only servers with the same data.
+//! A majority of those proves that etcd has committed no thaw since. Other servers neither help nor
+//! block the bootstrap, and take their reserved member entries later.
 //!
-//! An initial member receives all keys. So if the restored data has access control and the peer port requires no certificate, an empty server counts only if it is a seed of the restored server. Any other server must pass the leader's [check](crate::replica::lifecycle::membership::reconfiguration::expected_servers) later.
+//! An initial member receives all keys. So if the restored data has access control and the peer
+//! port requires no certificate, an empty server counts only if it is a seed of the restored
+//! server. Any other server must pass the leader's
+//! [check](crate::replica::lifecycle::membership::reconfiguration::expected_servers) later.
 //!
 //! # Lost disks
-//! A server that lost its disk has a new id, and has lost its Paxos promises. It does not count towards an entry that names its old id, unless all expected servers are present. An entry that has lost too many voters for a majority is dropped. If the initial members that have entered the cluster lose their disks, and the other members cannot be reached, nothing prevents a second cluster.
+//! A server that lost its disk has a new id, and has lost its Paxos promises. It does not count
+//! towards an entry that names its old id, unless all expected servers are present. An entry that
+//! has lost too many voters for a majority is dropped. If the initial members that have entered the
+//! cluster lose their disks, and the other members cannot be reached, nothing prevents a second
+//! cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 
+use super::bootstrap_quorum::{BootstrapQuorum, BootstrapVoteCounter, ServersById, acceptor_of};
 use super::discovery::SeedDiscovery;
-use super::bootstrap_quorum::{BootstrapVoteCounter, BootstrapQuorum, ServersById, acceptor_of};
 use crate::prng::Prng;
 use crate::replica::config::{BootstrapPolicy, MAX_MEMBERS};
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{
-    AcceptorState, PaxosBallot, ClusterId, Configuration, ClusterProposal, NodeId, RestoredCopy, MemberList,
-    SearchingState, MemberEntry, ServerDescription, LifecycleState, DiscoveryReply, DiscoveryRequest,
+    AcceptorState, ClusterId, ClusterProposal, Configuration, DiscoveryReply, DiscoveryRequest,
+    LifecycleState, MemberEntry, MemberList, NodeId, PaxosBallot, RestoredCopy, SearchingState,
+    ServerDescription,
 };
 
-/// How long a proposer waits for absent servers. After a restore, the time to load the backup is added.
+/// How long a proposer waits for absent servers. After a restore, the time to load the backup is
+/// added.
 pub(in crate::replica::lifecycle::membership) const ABSENT_SERVERS_WAIT_MS: u64 = 5_000;
-/// A server stops taking part in the bootstrap if a write of its Paxos state has not completed within this time.
+/// A server stops taking part in the bootstrap if a write of its Paxos state has not completed
+/// within this time.
 const STALLED_WRITE_MS: u64 = 30_000;
-/// The maximum random backoff after a proposer's first ballot. The maximum doubles with each later ballot.
+/// The maximum random backoff after a proposer's first ballot. The maximum doubles with each later
+/// ballot.
 const BACKOFF_MS: u64 = 100;
 const MAX_DOUBLINGS: u32 = 7;
-/// The maximum number of servers that this server polls beyond its own seeds, such as those that have contacted it.
+/// The maximum number of servers that this server polls beyond its own seeds, such as those that
+/// have contacted it.
 const MAX_LEARNED_SERVERS: usize = 2 * MAX_MEMBERS;
 
 /// The fixed inputs with which a server takes part in a bootstrap.
@@ -56,15 +81,18 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
     /// The description of this server's restored data, or `None` if it is empty.
     pub(in crate::replica::lifecycle::membership) copy: Option<RestoredCopy>,
     pub(in crate::replica::lifecycle::membership) bootstrap: BootstrapPolicy,
-    /// The reason why this server's data directory forbids bootstrapping an empty cluster, if it does.
+    /// The reason why this server's data directory forbids bootstrapping an empty cluster, if it
+    /// does.
     pub(in crate::replica::lifecycle::membership) bootstrap_ban: Option<ClusterWaitReason>,
     /// This server is a non-voter, so it neither bootstraps a cluster nor helps another server to.
     pub(in crate::replica::lifecycle::membership) is_non_voter: bool,
-    /// The restored data has access control, so an empty server may become an initial member only if it is a seed of this server.
+    /// The restored data has access control, so an empty server may become an initial member only
+    /// if it is a seed of this server.
     pub(in crate::replica::lifecycle::membership) admits_only_seeds: bool,
     /// The quorum rule to use if this server is restored.
     pub(in crate::replica::lifecycle::membership) restore_quorum: Option<BootstrapQuorum>,
-    /// The other servers of the initial member list. Those that miss the bootstrap keep these entries as reservations.
+    /// The other servers of the initial member list. Those that miss the bootstrap keep these
+    /// entries as reservations.
     pub(in crate::replica::lifecycle::membership) reservations: Vec<MemberEntry>,
     /// The cluster id that this server uses in its first proposal.
     pub(in crate::replica::lifecycle::membership) cluster: ClusterId,
@@ -74,9 +102,12 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
 }
 
 impl BootstrapSettings {
-    /// Returns whether this server is empty, and may bootstrap a cluster alone, without a Paxos round.
+    /// Returns whether this server is empty, and may bootstrap a cluster alone, without a Paxos
+    /// round.
     fn bootstraps_alone(&self) -> bool {
-        self.bootstrap == BootstrapPolicy::Alone && self.copy.is_none() && self.bootstrap_ban.is_none()
+        self.bootstrap == BootstrapPolicy::Alone
+            && self.copy.is_none()
+            && self.bootstrap_ban.is_none()
     }
 }
 
@@ -99,14 +130,18 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapPaxos {
     acceptor: AcceptorState,
     /// The acceptor state that is being written to disk, and the time when the write began.
     storing: Option<(AcceptorState, u64)>,
-    /// The addresses of the servers without a cluster that have contacted this server. It polls them too.
+    /// The addresses of the servers without a cluster that have contacted this server. It polls
+    /// them too.
     learned_addrs: BTreeMap<NodeId, String>,
     /// The servers that list this server among their seeds, most recent last.
     seed_of: VecDeque<NodeId>,
-    /// The name of a restored server that this server has seen. While it is set, this server does not help to bootstrap an empty cluster. It is never cleared, because a restored server that stops responding may only be restarting.
+    /// The name of a restored server that this server has seen. While it is set, this server does
+    /// not help to bootstrap an empty cluster. It is never cleared, because a restored server that
+    /// stops responding may only be restarting.
     restored_peer: Option<String>,
     is_candidate: bool,
-    /// The time since which this server has been the highest-ranked candidate, and thus the proposer.
+    /// The time since which this server has been the highest-ranked candidate, and thus the
+    /// proposer.
     proposer_since_ms: Option<u64>,
     /// The number of ballots that this process has begun.
     ballot_count: u32,
@@ -116,12 +151,16 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapPaxos {
 
 impl BootstrapPaxos {
     /// Resumes from the `acceptor` state that was recovered from disk.
-    pub(in crate::replica::lifecycle::membership) fn new(settings: BootstrapSettings, acceptor: AcceptorState) -> BootstrapPaxos {
-        let restored_peer = acceptor.entry.as_ref().filter(|entry| entry.origin != 0).map(|entry| {
-            let mut members = entry.configuration().members;
-            let candidate = members.remove(&NodeId(acceptor.accepted.node));
-            candidate.map_or_default(|member| member.name)
-        });
+    pub(in crate::replica::lifecycle::membership) fn new(
+        settings: BootstrapSettings,
+        acceptor: AcceptorState,
+    ) -> BootstrapPaxos {
+        let restored_peer =
+            acceptor.entry.as_ref().filter(|entry| entry.origin != 0).map(|entry| {
+                let mut members = entry.configuration().members;
+                let candidate = members.remove(&NodeId(acceptor.accepted.node));
+                candidate.map_or_default(|member| member.name)
+            });
         BootstrapPaxos {
             acceptor,
             storing: None,
@@ -156,8 +195,12 @@ impl BootstrapPaxos {
         self.storing.is_some()
     }
 
-    /// Returns the description of this server, with its Paxos state, that it sends in requests and responses.
-    pub(in crate::replica::lifecycle::membership) fn describe(&self, discovery: &SeedDiscovery) -> ServerDescription {
+    /// Returns the description of this server, with its Paxos state, that it sends in requests and
+    /// responses.
+    pub(in crate::replica::lifecycle::membership) fn describe(
+        &self,
+        discovery: &SeedDiscovery,
+    ) -> ServerDescription {
         self.settings.own.in_state(LifecycleState::Searching(SearchingState {
             copy: self.settings.copy.clone(),
             acceptor: Some(self.acceptor.clone()),
@@ -165,12 +208,17 @@ impl BootstrapPaxos {
             is_non_voter: self.settings.is_non_voter,
             bootstraps_alone: self.settings.bootstraps_alone(),
             reaches_all_seeds: discovery.all_seeds_respond(|_| true),
-            seed_clusters: discovery.poll.servers().filter_map(ServerDescription::cluster_of_data).collect(),
+            seed_clusters: discovery
+                .poll
+                .servers()
+                .filter_map(ServerDescription::cluster_of_data)
+                .collect(),
             seeds: discovery.other_seed_addrs().take(MAX_LEARNED_SERVERS).cloned().collect(),
         }))
     }
 
-    /// Returns the seeds of other servers that are not seeds of this server. They are polled too, but do not enlarge the quorum.
+    /// Returns the seeds of other servers that are not seeds of this server. They are polled too,
+    /// but do not enlarge the quorum.
     ///
     /// Returns none if gossip or an initial member list already identifies all participants.
     fn seeds_of_seeds(&self, discovery: &SeedDiscovery) -> BTreeSet<String> {
@@ -187,7 +235,8 @@ impl BootstrapPaxos {
         addrs.into_iter().take(MAX_LEARNED_SERVERS).cloned().collect()
     }
 
-    /// Returns the state requests that are due, each with its destination address. `gossiped` has the addresses of additional servers without a cluster that gossip has found.
+    /// Returns the state requests that are due, each with its destination address. `gossiped` has
+    /// the addresses of additional servers without a cluster that gossip has found.
     pub(in crate::replica::lifecycle::membership) fn due_requests(
         &self,
         discovery: &mut SeedDiscovery,
@@ -195,22 +244,26 @@ impl BootstrapPaxos {
         now_ms: u64,
     ) -> Vec<(String, Bytes)> {
         let seeds: BTreeSet<_> = discovery.other_seed_addrs().cloned().collect();
-        let seeded = seeds.iter().filter_map(|addr| Some(discovery.poll.response_at(addr)?.from.id));
+        let seeded =
+            seeds.iter().filter_map(|addr| Some(discovery.poll.response_at(addr)?.from.id));
         let seeded: BTreeSet<_> = seeded.chain([self.settings.own.id]).collect();
-        let others = self.learned_addrs.iter().chain(gossiped).filter(|(id, _)| !seeded.contains(id));
+        let others =
+            self.learned_addrs.iter().chain(gossiped).filter(|(id, _)| !seeded.contains(id));
         let indirect_seeds = self.seeds_of_seeds(discovery);
         let addrs = others.map(|(_, addr)| addr).chain(&seeds).chain(&indirect_seeds).collect();
         let due = discovery.poll.take_due(&addrs, now_ms);
 
         let own = self.describe(discovery);
         let ask = |addr: String| {
-            let request = DiscoveryRequest { is_to_seed: seeds.contains(&addr), ..own.clone().into() };
+            let request =
+                DiscoveryRequest { is_to_seed: seeds.contains(&addr), ..own.clone().into() };
             (addr, request.into_bytes())
         };
         due.into_iter().map(ask).collect()
     }
 
-    /// Handles another server's request as a Paxos acceptor. Returns the response, and a new acceptor state that the caller must persist, if there is one.
+    /// Handles another server's request as a Paxos acceptor. Returns the response, and a new
+    /// acceptor state that the caller must persist, if there is one.
     pub(in crate::replica::lifecycle::membership) fn handle_request(
         &mut self,
         request: &DiscoveryRequest,
@@ -225,15 +278,22 @@ impl BootstrapPaxos {
 
         let own = self.describe(discovery);
         let consents = is_other && self.consents(&own, requester, discovery, now_ms);
-        let next = if consents && !self.is_storing() { self.next_acceptor_state(requester) } else { None };
+        let next =
+            if consents && !self.is_storing() { self.next_acceptor_state(requester) } else { None };
         if let Some(next) = &next {
             self.storing = Some((next.clone(), now_ms));
         }
         (DiscoveryReply { joins_ballots: consents, ..own.into() }, next)
     }
 
-    /// Records a request from a server without a cluster, so that this server polls the requester too.
-    fn record_requester(&mut self, request: &DiscoveryRequest, discovery: &mut SeedDiscovery, now_ms: u64) {
+    /// Records a request from a server without a cluster, so that this server polls the requester
+    /// too.
+    fn record_requester(
+        &mut self,
+        request: &DiscoveryRequest,
+        discovery: &mut SeedDiscovery,
+        now_ms: u64,
+    ) {
         let requester = &request.from;
         self.note_if_restored(requester);
         discovery.poll.update_from_request(requester);
@@ -252,7 +312,9 @@ impl BootstrapPaxos {
         }
     }
 
-    /// Returns the acceptor state after promising or accepting the ballot of `candidate`. Returns `None` if the ballot is not the candidate's own, is older than the current promise, or changes nothing.
+    /// Returns the acceptor state after promising or accepting the ballot of `candidate`. Returns
+    /// `None` if the ballot is not the candidate's own, is older than the current promise, or
+    /// changes nothing.
     fn next_acceptor_state(&self, candidate: &ServerDescription) -> Option<AcceptorState> {
         let asked = candidate.acceptor()?;
         if asked.promised.node != candidate.id.0 || asked.promised < self.acceptor.promised {
@@ -270,16 +332,28 @@ impl BootstrapPaxos {
     }
 
     /// Handles the response of the server at `from`. `None` means that the exchange failed.
-    pub(in crate::replica::lifecycle::membership) fn handle_response(&mut self, from: &str, answer: Option<&DiscoveryReply>, known: &SeedDiscovery) {
+    pub(in crate::replica::lifecycle::membership) fn handle_response(
+        &mut self,
+        from: &str,
+        answer: Option<&DiscoveryReply>,
+        known: &SeedDiscovery,
+    ) {
         match answer {
             Some(answer) => self.note_if_restored(&answer.from),
-            // Stop polling an address that no longer responds. If that server is still running, its next request adds it again.
-            None => self.learned_addrs.retain(|_, addr| addr != from || known.poll.response_at(from).is_some()),
+            // Stop polling an address that no longer responds. If that server is still running, its
+            // next request adds it again.
+            None => self
+                .learned_addrs
+                .retain(|_, addr| addr != from || known.poll.response_at(from).is_some()),
         }
     }
 
     /// Records that the pending write of the acceptor state is durable.
-    pub(in crate::replica::lifecycle::membership) fn stored(&mut self, discovery: &mut SeedDiscovery, now_ms: u64) {
+    pub(in crate::replica::lifecycle::membership) fn stored(
+        &mut self,
+        discovery: &mut SeedDiscovery,
+        now_ms: u64,
+    ) {
         (self.acceptor, _) = self.storing.take().expect("a state is being stored");
         discovery.poll.poll_faster(now_ms);
     }
@@ -307,9 +381,12 @@ impl BootstrapPaxos {
             copies.all(|copy| copy.origin() == requester.origin() || !is_relevant_to(own, copy))
         };
 
-        // A server that is configured only to join, or that was a member before, may be a member that has lost its disk. It takes part only if all seeds of the requester respond, so that no cluster can be hidden behind an unreachable seed.
+        // A server that is configured only to join, or that was a member before, may be a member
+        // that has lost its disk. It takes part only if all seeds of the requester respond, so that
+        // no cluster can be hidden behind an unreachable seed.
         let is_former_member = *bootstrap_ban == Some(ClusterWaitReason::FormerMember);
-        let may_bootstrap = copy.is_some() || *bootstrap != BootstrapPolicy::Never && !is_former_member;
+        let may_bootstrap =
+            copy.is_some() || *bootstrap != BootstrapPolicy::Never && !is_former_member;
         is_welcome
             && !own.is_non_voter()
             && (may_bootstrap || requester.reaches_all_seeds())
@@ -326,7 +403,8 @@ impl BootstrapPaxos {
         self.proposer_since_ms = None;
     }
 
-    /// Advances the bootstrap under the given quorum rule, and returns what this server should do next.
+    /// Advances the bootstrap under the given quorum rule, and returns what this server should do
+    /// next.
     pub(in crate::replica::lifecycle::membership) fn step(
         &mut self,
         quorum: BootstrapQuorum,
@@ -337,7 +415,12 @@ impl BootstrapPaxos {
         self.withdraw();
 
         let own = self.describe(discovery);
-        let vote_counter = BootstrapVoteCounter { quorum, own: &own, is_seed: !self.seed_of.is_empty(), discovery };
+        let vote_counter = BootstrapVoteCounter {
+            quorum,
+            own: &own,
+            is_seed: !self.seed_of.is_empty(),
+            discovery,
+        };
         if let Some(entry) = self.chosen(&vote_counter) {
             return BootstrapStep::Chosen(entry.clone());
         }
@@ -363,7 +446,8 @@ impl BootstrapPaxos {
         }
         self.proposer_since_ms = Some(since_ms);
 
-        // A server with a more recent restore would rank higher, and may be about to become a candidate. Wait for it, up to the usual limit.
+        // A server with a more recent restore would rank higher, and may be about to become a
+        // candidate. Wait for it, up to the usual limit.
         let has_waited = now_ms >= since_ms + self.settings.wait_ms;
         let may_be_later = |server: &&ServerDescription| {
             server.is_hashing() && server.etcd_id().is_none() || rank(server).0 < rank(&own).0
@@ -372,8 +456,11 @@ impl BootstrapPaxos {
             return BootstrapStep::Wait(ClusterWaitReason::BallotPending);
         }
 
-        let next =
-            if self.is_storing() { None } else { self.propose(&vote_counter, &present, has_waited, now_ms) };
+        let next = if self.is_storing() {
+            None
+        } else {
+            self.propose(&vote_counter, &present, has_waited, now_ms)
+        };
         if let Some(BootstrapStep::Store(next)) = &next {
             if next.promised != self.acceptor.promised {
                 let max_backoff_ms = BACKOFF_MS << self.ballot_count.min(MAX_DOUBLINGS);
@@ -385,16 +472,27 @@ impl BootstrapPaxos {
         next.unwrap_or(BootstrapStep::Wait(ClusterWaitReason::BallotPending))
     }
 
-    /// Returns the servers that count in this server's ballots: itself, and the eligible servers without a cluster whose latest response satisfies `test`.
-    fn participants<'a>(&self, vote_counter: &BootstrapVoteCounter<'a>, test: impl Fn(&DiscoveryReply) -> bool) -> ServersById<'a> {
+    /// Returns the servers that count in this server's ballots: itself, and the eligible servers
+    /// without a cluster whose latest response satisfies `test`.
+    fn participants<'a>(
+        &self,
+        vote_counter: &BootstrapVoteCounter<'a>,
+        test: impl Fn(&DiscoveryReply) -> bool,
+    ) -> ServersById<'a> {
         let poll = &vote_counter.discovery.poll;
         let is_listed = |answer: &&DiscoveryReply| {
             restore_list(vote_counter.own).is_empty()
-                || self.settings.reservations.iter().any(|member_entry| is_entry_of(member_entry, &answer.from))
+                || self
+                    .settings
+                    .reservations
+                    .iter()
+                    .any(|member_entry| is_entry_of(member_entry, &answer.from))
         };
-        let seeds = vote_counter.discovery.other_seed_addrs().filter_map(|addr| poll.response_at(addr));
+        let seeds =
+            vote_counter.discovery.other_seed_addrs().filter_map(|addr| poll.response_at(addr));
         let is_expected = |answer: &&DiscoveryReply| {
-            let is_seed = vote_counter.discovery.seed_servers().any(|seed| seed.id == answer.from.id);
+            let is_seed =
+                vote_counter.discovery.seed_servers().any(|seed| seed.id == answer.from.id);
             !self.settings.admits_only_seeds || answer.from.copy().is_some() || is_seed
         };
         let answers: Vec<_> = match vote_counter.quorum {
@@ -406,30 +504,44 @@ impl BootstrapPaxos {
 
         let answers =
             answers.into_iter().filter(|answer| answer.from.acceptor().is_some() && test(answer));
-        let others =
-            answers.map(|answer| &answer.from).filter(|server| is_relevant_to(vote_counter.own, server));
+        let others = answers
+            .map(|answer| &answer.from)
+            .filter(|server| is_relevant_to(vote_counter.own, server));
         others.chain([vote_counter.own]).map(|server| (server.id, server)).collect()
     }
 
-    /// Returns the entry that this server has accepted, if a quorum has accepted it in the same ballot.
+    /// Returns the entry that this server has accepted, if a quorum has accepted it in the same
+    /// ballot.
     fn chosen(&self, vote_counter: &BootstrapVoteCounter<'_>) -> Option<&ClusterProposal> {
         let entry = self.accepted().filter(|entry| entry.origin == vote_counter.own.origin())?;
         let agrees =
             |answer: &DiscoveryReply| acceptor_of(&answer.from).accepted == self.acceptor.accepted;
-        // Wait until the local restored data is hashed. Before that, it would count as different from the entry's state, and would be quarantined and fetched again.
-        let is_chosen =
-            !vote_counter.own.is_hashing() && vote_counter.can_choose(entry, &self.participants(vote_counter, agrees));
+        // Wait until the local restored data is hashed. Before that, it would count as different
+        // from the entry's state, and would be quarantined and fetched again.
+        let is_chosen = !vote_counter.own.is_hashing()
+            && vote_counter.can_choose(entry, &self.participants(vote_counter, agrees));
         is_chosen.then_some(entry)
     }
 
-    /// Returns the reason why the responding servers must not bootstrap a cluster together, such as different backups or duplicate names.
-    fn conflict(&self, vote_counter: &BootstrapVoteCounter<'_>, present: &ServersById<'_>) -> Option<ClusterWaitReason> {
+    /// Returns the reason why the responding servers must not bootstrap a cluster together, such as
+    /// different backups or duplicate names.
+    fn conflict(
+        &self,
+        vote_counter: &BootstrapVoteCounter<'_>,
+        present: &ServersById<'_>,
+    ) -> Option<ClusterWaitReason> {
         let own = vote_counter.own;
-        let answers = vote_counter.discovery.poll.responses().filter(|answer| is_relevant_to(own, &answer.from));
+        let answers = vote_counter
+            .discovery
+            .poll
+            .responses()
+            .filter(|answer| is_relevant_to(own, &answer.from));
         let servers = answers.clone().map(|answer| &answer.from);
         let is_counted = vote_counter.quorum != BootstrapQuorum::Responding;
 
-        // A restore with a counted quorum replaces a running cluster, so it ignores servers that already have one. Without such a quorum they are checked too, because nothing else would prevent two clusters from different backups.
+        // A restore with a counted quorum replaces a running cluster, so it ignores servers that
+        // already have one. Without such a quorum they are checked too, because nothing else would
+        // prevent two clusters from different backups.
         let is_enough = vote_counter.is_quorum(present) && is_counted;
         for DiscoveryReply { from: other, has_duplicate_name, .. } in answers {
             let competes = own.origin() != 0
@@ -445,29 +557,33 @@ impl BootstrapPaxos {
             return Some(ClusterWaitReason::OtherList(other.name.clone()));
         }
 
-        // Names must be unique, because a server that loses its disk later replaces its old member by name.
+        // Names must be unique, because a server that loses its disk later replaces its old member
+        // by name.
         let mut names = BTreeSet::new();
         let duplicate = present.values().find(|server| !names.insert(&server.name))?;
         Some(ClusterWaitReason::DuplicateName(duplicate.name.clone()))
     }
 
-    /// Returns whether `other` was restored with a different initial member list than this server. A majority of one list might not intersect a majority of the other.
+    /// Returns whether `other` was restored with a different initial member list than this server.
+    /// A majority of one list might not intersect a majority of the other.
     fn has_other_list(&self, own: &ServerDescription, other: &ServerDescription) -> bool {
         if own.id == other.id || restore_list(own).is_empty() || restore_list(other).is_empty() {
             return false;
         }
 
-        // A server's own name may differ from its name in the list, so match the other server by its entry, which also compares addresses.
+        // A server's own name may differ from its name in the list, so match the other server by
+        // its entry, which also compares addresses.
         let reservations = &self.settings.reservations;
         let is_same = restore_list(own).len() == restore_list(other).len()
             && reservations.iter().any(|member_entry| is_entry_of(member_entry, other))
-            && reservations
-                .iter()
-                .all(|member_entry| is_entry_of(member_entry, other) || restore_list(other).contains(&member_entry.name));
+            && reservations.iter().all(|member_entry| {
+                is_entry_of(member_entry, other) || restore_list(other).contains(&member_entry.name)
+            });
         !is_same
     }
 
-    /// Runs the proposer's side of Paxos. Returns the next step, or `None` if the proposer has to wait.
+    /// Runs the proposer's side of Paxos. Returns the next step, or `None` if the proposer has to
+    /// wait.
     fn propose(
         &self,
         vote_counter: &BootstrapVoteCounter<'_>,
@@ -476,9 +592,11 @@ impl BootstrapPaxos {
         now_ms: u64,
     ) -> Option<BootstrapStep> {
         let own = vote_counter.own;
-        let needs_all = own.origin() == 0 && matches!(vote_counter.quorum, BootstrapQuorum::Expected(_));
+        let needs_all =
+            own.origin() == 0 && matches!(vote_counter.quorum, BootstrapQuorum::Expected(_));
         let indirect_seeds = self.seeds_of_seeds(vote_counter.discovery);
-        let has_tried_indirect_seeds = indirect_seeds.iter().all(|addr| vote_counter.discovery.poll.has_tried(addr));
+        let has_tried_indirect_seeds =
+            indirect_seeds.iter().all(|addr| vote_counter.discovery.poll.has_tried(addr));
         let may_begin = |servers: &ServersById<'_>| match vote_counter.is_complete(servers) {
             true => has_waited || servers.len() == present.len() && has_tried_indirect_seeds,
             false => has_waited && !needs_all && vote_counter.is_quorum(servers),
@@ -487,53 +605,76 @@ impl BootstrapPaxos {
         // If no other server takes part, skip Paxos and choose the entry directly.
         if present.len() == 1 && self.accepted().is_none() {
             let has_asked = has_waited
-                || vote_counter.discovery.has_tried_all() && vote_counter.discovery.seeds.unresolved.is_empty();
+                || vote_counter.discovery.has_tried_all()
+                    && vote_counter.discovery.seeds.unresolved.is_empty();
             return (has_asked && may_begin(present))
                 .then(|| BootstrapStep::Chosen(self.new_entry(own, present)));
         }
 
-        // Phase 1: start a new ballot, unless this server's ballot is the highest and can still succeed.
+        // Phase 1: start a new ballot, unless this server's ballot is the highest and can still
+        // succeed.
         let AcceptorState { promised, accepted, .. } = self.acceptor;
         let latest = present.values().map(|server| acceptor_of(server).promised).max()?;
-        let is_dead_end = accepted == promised && vote_counter.pending_entry(present) != self.accepted();
+        let is_dead_end =
+            accepted == promised && vote_counter.pending_entry(present) != self.accepted();
         if latest != promised || promised.node != own.id.0 || is_dead_end {
             let promised = PaxosBallot { round: latest.round + 1, node: own.id.0 };
             let next = AcceptorState { promised, ..self.acceptor.clone() };
-            return (now_ms >= self.next_ballot_ms && next.is_valid()).then_some(BootstrapStep::Store(next));
+            return (now_ms >= self.next_ballot_ms && next.is_valid())
+                .then_some(BootstrapStep::Store(next));
         } else if accepted == promised {
             return None;
         }
 
         // Phase 2: propose the entry that an earlier ballot may have chosen, or else a new entry.
-        let has_promised =
-            |answer: &DiscoveryReply| answer.joins_ballots && acceptor_of(&answer.from).promised == promised;
+        let has_promised = |answer: &DiscoveryReply| {
+            answer.joins_ballots && acceptor_of(&answer.from).promised == promised
+        };
         let promisers = self.participants(vote_counter, has_promised);
         let entry = match vote_counter.pending_entry(&promisers) {
             Some(entry) => vote_counter.can_choose(entry, &promisers).then(|| entry.clone())?,
             None => may_begin(&promisers).then(|| self.new_entry(own, &promisers))?,
         };
-        Some(BootstrapStep::Store(AcceptorState { promised, accepted: promised, entry: Some(entry) }))
+        Some(BootstrapStep::Store(AcceptorState {
+            promised,
+            accepted: promised,
+            entry: Some(entry),
+        }))
     }
 
-    /// Builds a first entry with this server and `initial_members` as voters. Listed servers that are absent get reserved member entries.
-    pub(super) fn new_entry(&self, own: &ServerDescription, initial_members: &ServersById<'_>) -> ClusterProposal {
+    /// Builds a first entry with this server and `initial_members` as voters. Listed servers that
+    /// are absent get reserved member entries.
+    pub(super) fn new_entry(
+        &self,
+        own: &ServerDescription,
+        initial_members: &ServersById<'_>,
+    ) -> ClusterProposal {
         let BootstrapSettings { reservations, cluster, .. } = &self.settings;
         let others = initial_members.values().copied().filter(|server| server.id != own.id);
         let initial_members = Vec::from_iter([own].into_iter().chain(others).take(MAX_MEMBERS));
-        let is_absent = |member_entry: &&MemberEntry| !initial_members.iter().any(|server| is_entry_of(member_entry, server));
-        let taken = initial_members.iter().filter_map(|server| server.copy()?.member_entry.as_deref());
+        let is_absent = |member_entry: &&MemberEntry| {
+            !initial_members.iter().any(|server| is_entry_of(member_entry, server))
+        };
+        let taken =
+            initial_members.iter().filter_map(|server| server.copy()?.member_entry.as_deref());
         let member_entries = reservations.iter().filter(is_absent).chain(taken).cloned().collect();
 
         let configuration = Configuration {
             voters: initial_members.iter().map(|server| server.id).collect(),
             members: initial_members.iter().map(|server| (server.id, server.to_member())).collect(),
-            member_list: MemberList { entries: member_entries, origin: own.origin(), ..MemberList::default() },
+            member_list: MemberList {
+                entries: member_entries,
+                origin: own.origin(),
+                ..MemberList::default()
+            },
             ..Configuration::default()
         };
         let mut encoded = BytesMut::new();
         configuration.encode(&mut encoded);
 
-        // Each proposal needs its own cluster id. A proposer accepts its own proposal first, so the configured id is unused if this server has accepted nothing. Otherwise, derive a new id from the ballot.
+        // Each proposal needs its own cluster id. A proposer accepts its own proposal first, so the
+        // configured id is unused if this server has accepted nothing. Otherwise, derive a new id
+        // from the ballot.
         let cluster = match self.accepted() {
             None => cluster.0,
             Some(_) => {
@@ -549,15 +690,19 @@ impl BootstrapPaxos {
     }
 }
 
-/// Returns the key that orders candidates, lowest first: the most recently restored server wins, and then the lowest id.
+/// Returns the key that orders candidates, lowest first: the most recently restored server wins,
+/// and then the lowest id.
 ///
-/// A later restore has a higher revision. A restored server exposes its revision in stale reads, so the cluster must not begin below it. An earlier restore may also be left over from a cluster that has already used its revision.
+/// A later restore has a higher revision. A restored server exposes its revision in stale reads, so
+/// the cluster must not begin below it. An earlier restore may also be left over from a cluster
+/// that has already used its revision.
 fn rank(server: &ServerDescription) -> (Reverse<u64>, NodeId) {
     let restored = server.copy_state().filter(|_| server.etcd_id().is_none());
     (Reverse(restored.map_or(0, |state| state.compacted)), server.id)
 }
 
-/// Returns whether `other` matters in the ballots of the first server. A server that migrates from a frozen etcd ignores all servers that do not have the same data.
+/// Returns whether `other` matters in the ballots of the first server. A server that migrates from
+/// a frozen etcd ignores all servers that do not have the same data.
 fn is_relevant_to(own: &ServerDescription, other: &ServerDescription) -> bool {
     own.etcd_id().is_none() || other.origin() == own.origin()
 }
@@ -566,7 +711,8 @@ fn is_entry_of(member_entry: &MemberEntry, server: &ServerDescription) -> bool {
     member_entry.name == server.name || member_entry.is_at(&server.peer_addr)
 }
 
-/// Returns the names in the initial member list that a server was restored with. Empty if it has no such list.
+/// Returns the names in the initial member list that a server was restored with. Empty if it has no
+/// such list.
 fn restore_list(server: &ServerDescription) -> &[String] {
     server.copy().map_or(&[], |copy| &copy.member_names)
 }

@@ -6,7 +6,10 @@
 //! | `Expected` | a majority of the expected number of servers, and of the resolved seeds | that many servers and all seeds respond; after a restore, as for a list |
 //! | `Responding` | all restored servers that respond | all seeds respond, or after a wait |
 //!
-//! Under the first two rules, any two quorums intersect, as long as all servers have the same list or the same seeds. An expected number alone would not ensure that, because more servers than expected may be running. The last rule is safe only while the restored servers can reach each other.
+//! Under the first two rules, any two quorums intersect, as long as all servers have the same list
+//! or the same seeds. An expected number alone would not ensure that, because more servers than
+//! expected may be running. The last rule is safe only while the restored servers can reach each
+//! other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +18,20 @@ use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{AcceptorState, ClusterProposal, NodeId, ServerDescription};
 
 /// Servers by id.
-pub(in crate::replica::lifecycle::membership) type ServersById<'a> = BTreeMap<NodeId, &'a ServerDescription>;
+pub(in crate::replica::lifecycle::membership) type ServersById<'a> =
+    BTreeMap<NodeId, &'a ServerDescription>;
 
 /// The rule for which servers must agree before a cluster is bootstrapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::replica::lifecycle::membership) enum BootstrapQuorum {
-    /// A majority of an initial member list of this length. The list consists of this server and its seeds.
+    /// A majority of an initial member list of this length. The list consists of this server and
+    /// its seeds.
     Listed(usize),
-    /// A majority of this many expected servers, and of the seeds. With 0, a majority of this server and its seeds, including those that do not resolve.
+    /// A majority of this many expected servers, and of the seeds. With 0, a majority of this
+    /// server and its seeds, including those that do not resolve.
     Expected(usize),
-    /// All restored servers that respond. A restored server with `force-new-cluster` uses this rule.
+    /// All restored servers that respond. A restored server with `force-new-cluster` uses this
+    /// rule.
     Responding,
 }
 
@@ -63,22 +70,29 @@ impl BootstrapVoteCounter<'_> {
         }
     }
 
-    /// Returns whether `servers` contains every server that is expected to take part, not just a quorum.
+    /// Returns whether `servers` contains every server that is expected to take part, not just a
+    /// quorum.
     pub(super) fn is_complete(&self, servers: &ServersById<'_>) -> bool {
         match self.quorum {
             BootstrapQuorum::Listed(count) => servers.len() >= count,
             BootstrapQuorum::Expected(count) => {
                 servers.len() >= count
-                    && self
-                        .discovery
-                        .all_seeds_respond(|seed| servers.contains_key(&seed.id) || seed.is_non_voter())
+                    && self.discovery.all_seeds_respond(|seed| {
+                        servers.contains_key(&seed.id) || seed.is_non_voter()
+                    })
             }
-            BootstrapQuorum::Responding => self.is_quorum(servers) && self.discovery.all_seeds_respond(|_| true),
+            BootstrapQuorum::Responding => {
+                self.is_quorum(servers) && self.discovery.all_seeds_respond(|_| true)
+            }
         }
     }
 
-    /// Returns why the `present` servers are not enough to start a Paxos ballot, or `None` if they are.
-    pub(super) fn missing_quorum_reason(&self, present: &ServersById<'_>) -> Option<ClusterWaitReason> {
+    /// Returns why the `present` servers are not enough to start a Paxos ballot, or `None` if they
+    /// are.
+    pub(super) fn missing_quorum_reason(
+        &self,
+        present: &ServersById<'_>,
+    ) -> Option<ClusterWaitReason> {
         if let Some(entry) = self.pending_entry(present) {
             if self.can_choose(entry, present) {
                 return None;
@@ -93,7 +107,8 @@ impl BootstrapVoteCounter<'_> {
             (None, BootstrapQuorum::Expected(needed)) if found < needed => {
                 Some(ClusterWaitReason::TooFew { found, needed })
             }
-            // Wait for all seeds, because one that does not respond may already belong to a cluster.
+            // Wait for all seeds, because one that does not respond may already belong to a
+            // cluster.
             (None, BootstrapQuorum::Expected(_)) => {
                 (!self.is_complete(present)).then_some(ClusterWaitReason::SilentSeeds)
             }
@@ -108,10 +123,16 @@ impl BootstrapVoteCounter<'_> {
         }
     }
 
-    /// Returns the first entry that was accepted in the highest ballot among `servers`, which Paxos requires a proposer to adopt.
+    /// Returns the first entry that was accepted in the highest ballot among `servers`, which Paxos
+    /// requires a proposer to adopt.
     ///
-    /// Returns `None` if there is none, or if its cluster could never run: too many of its voters have lost their disks, or none of the remaining voters has the restored state that the entry names.
-    pub(super) fn pending_entry<'a>(&self, servers: &ServersById<'a>) -> Option<&'a ClusterProposal> {
+    /// Returns `None` if there is none, or if its cluster could never run: too many of its voters
+    /// have lost their disks, or none of the remaining voters has the restored state that the entry
+    /// names.
+    pub(super) fn pending_entry<'a>(
+        &self,
+        servers: &ServersById<'a>,
+    ) -> Option<&'a ClusterProposal> {
         let competes = |server: &&ServerDescription| {
             server.accepted_entry().is_some_and(|entry| entry.origin == self.own.origin())
         };
@@ -141,19 +162,23 @@ impl BootstrapVoteCounter<'_> {
         can_run.then_some(entry)
     }
 
-    /// Returns whether the votes of `servers` are enough to choose `entry` as the cluster's first entry.
+    /// Returns whether the votes of `servers` are enough to choose `entry` as the cluster's first
+    /// entry.
     ///
-    /// A server with a voter's name but another id has lost its disk, and with it its Paxos promises. It counts only if all expected servers are present.
+    /// A server with a voter's name but another id has lost its disk, and with it its Paxos
+    /// promises. It counts only if all expected servers are present.
     pub(super) fn can_choose(&self, entry: &ClusterProposal, servers: &ServersById<'_>) -> bool {
         let voters = entry.configuration().members;
         let mut with_intact_disks = servers.clone();
         with_intact_disks.retain(|id, server| {
             voters.contains_key(id) || voters.values().all(|voter| voter.name != server.name)
         });
-        has_voters(entry, servers) && (self.is_quorum(&with_intact_disks) || self.is_complete(servers))
+        has_voters(entry, servers)
+            && (self.is_quorum(&with_intact_disks) || self.is_complete(servers))
     }
 
-    /// Returns one element for each seed that counts towards the quorum: its node id, or `None` if it does not respond.
+    /// Returns one element for each seed that counts towards the quorum: its node id, or `None` if
+    /// it does not respond.
     fn seed_ids(&self) -> Vec<Option<NodeId>> {
         let node_at = |addr: &String| match self.discovery.is_local(addr) {
             true => Some(self.own.id),
@@ -162,7 +187,8 @@ impl BootstrapVoteCounter<'_> {
 
         let mut addrs = BTreeSet::new();
         for of_name in &self.discovery.seeds.resolved {
-            // A host name may resolve to both an IPv4 and an IPv6 address of each server. Use only one family, so that no server is counted twice.
+            // A host name may resolve to both an IPv4 and an IPv6 address of each server. Use only
+            // one family, so that no server is counted twice.
             let (v6, v4): (Vec<_>, Vec<_>) = of_name.iter().partition(|addr| addr.starts_with('['));
             let rank = |family: &Vec<&String>| {
                 (family.iter().filter_map(|addr| node_at(addr)).count(), family.len())
@@ -170,12 +196,14 @@ impl BootstrapVoteCounter<'_> {
             addrs.extend(if rank(&v6) > rank(&v4) { v6 } else { v4 });
         }
 
-        // Exclude the seeds that respond as non-voters. An unreachable non-voter still counts, which is safe because it only enlarges the quorum.
+        // Exclude the seeds that respond as non-voters. An unreachable non-voter still counts,
+        // which is safe because it only enlarges the quorum.
         addrs.retain(|addr| {
             !self.discovery.poll.response_at(addr).is_some_and(|seed| seed.from.is_non_voter())
         });
 
-        // The driver omits this server from the resolved seeds. Add it back where it counts, or the quorum would be larger than necessary.
+        // The driver omits this server from the resolved seeds. Add it back where it counts, or the
+        // quorum would be larger than necessary.
         let has_no_number = self.quorum == BootstrapQuorum::Expected(0);
         let own = (self.is_seed || has_no_number).then_some(self.own.id);
         let known: BTreeSet<_> = addrs.iter().filter_map(|addr| node_at(addr)).chain(own).collect();
@@ -190,7 +218,8 @@ pub(super) fn acceptor_of(participant: &ServerDescription) -> &AcceptorState {
     participant.acceptor().expect("an elector takes part in ballots")
 }
 
-/// Returns whether `servers` contains a majority of the entry's voters, including one that has the restored state that the entry names.
+/// Returns whether `servers` contains a majority of the entry's voters, including one that has the
+/// restored state that the entry names.
 fn has_voters(entry: &ClusterProposal, servers: &ServersById<'_>) -> bool {
     let voters = entry.configuration().voters;
     let present = Vec::from_iter(voters.iter().filter_map(|id| servers.get(id)));
@@ -199,7 +228,10 @@ fn has_voters(entry: &ClusterProposal, servers: &ServersById<'_>) -> bool {
 }
 
 /// Returns the wait reason that names the voters of `entry` that are not `present`.
-pub(super) fn absent_initial_members(entry: &ClusterProposal, present: &ServersById<'_>) -> ClusterWaitReason {
+pub(super) fn absent_initial_members(
+    entry: &ClusterProposal,
+    present: &ServersById<'_>,
+) -> ClusterWaitReason {
     let voters = entry.configuration().members.into_iter();
     let absent = voters.filter(|(id, _)| !present.contains_key(id));
     ClusterWaitReason::AbsentInitialMembers(absent.map(|(_, member)| member.name).collect())

@@ -1,11 +1,12 @@
-//! Tracks the seeds of a server: their resolved addresses, and the servers that have responded at those addresses.
+//! Tracks the seeds of a server: their resolved addresses, and the servers that have responded at
+//! those addresses.
 
 use std::collections::BTreeMap;
 
 use super::poll::StatePoller;
 use crate::gossip::{Gossip, GossipState};
 use crate::replica::seeds::ResolvedSeeds;
-use crate::types::{ClusterId, NodeId, ServerDescription, DiscoveryReply};
+use crate::types::{ClusterId, DiscoveryReply, NodeId, ServerDescription};
 
 /// The seeds of a server, and their latest responses.
 #[derive(Debug)]
@@ -15,7 +16,8 @@ pub(in crate::replica::lifecycle::membership) struct SeedDiscovery {
     local_addr: String,
     /// The last result of resolving the seeds.
     pub(in crate::replica::lifecycle::membership) seeds: ResolvedSeeds,
-    /// The last server that responded at each seed address. An entry stays when that server stops responding.
+    /// The last server that responded at each seed address. An entry stays when that server stops
+    /// responding.
     reported: BTreeMap<String, SeedReport>,
     /// The current responses of the seeds, and of other servers that take part in a bootstrap.
     pub(in crate::replica::lifecycle::membership) poll: StatePoller,
@@ -30,9 +32,18 @@ struct SeedReport {
 }
 
 impl SeedDiscovery {
-    pub(in crate::replica::lifecycle::membership) fn new(local: NodeId, local_addr: String) -> SeedDiscovery {
+    pub(in crate::replica::lifecycle::membership) fn new(
+        local: NodeId,
+        local_addr: String,
+    ) -> SeedDiscovery {
         let seeds = ResolvedSeeds::pending();
-        SeedDiscovery { local, local_addr, seeds, reported: BTreeMap::new(), poll: StatePoller::default() }
+        SeedDiscovery {
+            local,
+            local_addr,
+            seeds,
+            reported: BTreeMap::new(),
+            poll: StatePoller::default(),
+        }
     }
 
     /// Records the result of resolving the seeds.
@@ -43,13 +54,24 @@ impl SeedDiscovery {
     }
 
     /// Records that the server `node` at `addr` has gossiped as a member of `cluster`, or of none.
-    pub(in crate::replica::lifecycle::membership) fn record_gossip(&mut self, addr: &str, node: NodeId, cluster: Option<ClusterId>) {
-        let is_blank = self.reported.get(addr).is_some_and(|report| report.node == node && report.is_blank);
+    pub(in crate::replica::lifecycle::membership) fn record_gossip(
+        &mut self,
+        addr: &str,
+        node: NodeId,
+        cluster: Option<ClusterId>,
+    ) {
+        let is_blank =
+            self.reported.get(addr).is_some_and(|report| report.node == node && report.is_blank);
         self.record(addr, SeedReport { node, cluster, is_blank });
     }
 
     /// Records the response of the server at `addr`. `None` means that the exchange failed.
-    pub(in crate::replica::lifecycle::membership) fn record_response(&mut self, addr: &str, answer: Option<DiscoveryReply>, now_ms: u64) {
+    pub(in crate::replica::lifecycle::membership) fn record_response(
+        &mut self,
+        addr: &str,
+        answer: Option<DiscoveryReply>,
+        now_ms: u64,
+    ) {
         let Some(answer) = answer else { return self.poll.record_failure(addr) };
         let is_blank = answer.from.as_member().is_some_and(|member| member.is_blank);
         self.record(
@@ -65,7 +87,8 @@ impl SeedDiscovery {
         self.poll.record_failure(addr);
     }
 
-    /// Returns whether a server other than `node` now responds with the peer address `addr`, which `node` used to advertise.
+    /// Returns whether a server other than `node` now responds with the peer address `addr`, which
+    /// `node` used to advertise.
     pub(super) fn is_addr_taken_over(&self, node: NodeId, addr: &str) -> bool {
         self.poll.servers().any(|server| server.peer_addr == addr && server.id != node)
     }
@@ -83,7 +106,9 @@ impl SeedDiscovery {
     }
 
     /// Returns the addresses of the seeds, without those that are known to be this server's.
-    pub(in crate::replica::lifecycle::membership) fn other_seed_addrs(&self) -> impl Iterator<Item = &String> {
+    pub(in crate::replica::lifecycle::membership) fn other_seed_addrs(
+        &self,
+    ) -> impl Iterator<Item = &String> {
         self.seeds.addrs().into_iter().filter(|addr| !self.is_local(addr))
     }
 
@@ -96,7 +121,8 @@ impl SeedDiscovery {
         self.node_at(addr) == Some(self.local)
     }
 
-    /// Returns whether there is a seed other than this server. A seed that has not resolved counts as one.
+    /// Returns whether there is a seed other than this server. A seed that has not resolved counts
+    /// as one.
     pub(in crate::replica::lifecycle::membership) fn has_seeds(&self) -> bool {
         self.other_seed_addrs().next().is_some() || !self.seeds.unresolved.is_empty()
     }
@@ -107,32 +133,51 @@ impl SeedDiscovery {
     }
 
     /// Returns whether every seed other than this server currently responds, and satisfies `test`.
-    pub(in crate::replica::lifecycle::membership) fn all_seeds_respond(&self, test: impl Fn(&ServerDescription) -> bool) -> bool {
+    pub(in crate::replica::lifecycle::membership) fn all_seeds_respond(
+        &self,
+        test: impl Fn(&ServerDescription) -> bool,
+    ) -> bool {
         self.seeds.all_pass(|addr| {
-            self.is_local(addr) || self.poll.response_at(addr).is_some_and(|answer| test(&answer.from))
+            self.is_local(addr)
+                || self.poll.response_at(addr).is_some_and(|answer| test(&answer.from))
         })
     }
 
-    /// Returns the addresses of the seeds that do not currently respond, and the host names that do not resolve.
+    /// Returns the addresses of the seeds that do not currently respond, and the host names that do
+    /// not resolve.
     pub(super) fn silent_seeds(&self) -> Vec<String> {
         self.seeds.failing(|addr| self.is_local(addr) || self.poll.response_at(addr).is_some())
     }
 
-    /// Returns whether the server that was last seen at the seed address `addr` is alive according to gossip.
-    pub(in crate::replica::lifecycle::membership) fn is_alive(&self, addr: &str, gossip: &Gossip) -> bool {
+    /// Returns whether the server that was last seen at the seed address `addr` is alive according
+    /// to gossip.
+    pub(in crate::replica::lifecycle::membership) fn is_alive(
+        &self,
+        addr: &str,
+        gossip: &Gossip,
+    ) -> bool {
         let server = self.node_at(addr).and_then(|id| gossip.member(id));
         server.is_some_and(|server| server.state == GossipState::Alive)
     }
 
-    /// Returns whether some seed is not a live member of any cluster. An empty server may start at that address at any time, so the caller polls the seeds more often.
-    pub(in crate::replica::lifecycle::membership) fn has_missing_seed(&self, gossip: &Gossip) -> bool {
-        // A polled response may be 20 s old, so use it only for a server that gossip does not track.
-        let is_foreign = |server: &ServerDescription| server.cluster().is_some() && gossip.member(server.id).is_none();
-        let has_cluster = |addr: &str| self.poll.response_at(addr).is_some_and(|reply| is_foreign(&reply.from));
+    /// Returns whether some seed is not a live member of any cluster. An empty server may start at
+    /// that address at any time, so the caller polls the seeds more often.
+    pub(in crate::replica::lifecycle::membership) fn has_missing_seed(
+        &self,
+        gossip: &Gossip,
+    ) -> bool {
+        // A polled response may be 20 s old, so use it only for a server that gossip does not
+        // track.
+        let is_foreign = |server: &ServerDescription| {
+            server.cluster().is_some() && gossip.member(server.id).is_none()
+        };
+        let has_cluster =
+            |addr: &str| self.poll.response_at(addr).is_some_and(|reply| is_foreign(&reply.from));
         !self.seeds.all_pass(|addr| self.is_alive(addr, gossip) || has_cluster(addr))
     }
 
-    /// Returns the cluster that each seed has reported, with a flag that is true if the seed has none of that cluster's data.
+    /// Returns the cluster that each seed has reported, with a flag that is true if the seed has
+    /// none of that cluster's data.
     pub(super) fn reported_clusters(&self) -> impl Iterator<Item = (ClusterId, bool)> {
         self.reported.values().filter_map(|report| Some((report.cluster?, report.is_blank)))
     }

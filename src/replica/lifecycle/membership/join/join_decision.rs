@@ -1,4 +1,5 @@
-//! Decides whether an empty or restored server joins a cluster, bootstraps one, or waits. The first row that applies wins. The log, `/readyz` and `mokv status` show the reason for a wait.
+//! Decides whether an empty or restored server joins a cluster, bootstraps one, or waits. The first
+//! row that applies wins. The log, `/readyz` and `mokv status` show the reason for a wait.
 //!
 //! | | the server | and | so it |
 //! |---|---|---|---|
@@ -18,34 +19,51 @@
 //!
 //! A non-voter never bootstraps a cluster.
 //!
-//! A cluster *invites* a server if one of the server's seeds belongs to it, or if it dials the server by node id. Other contact does not count, because the server may have taken over the address of an unrelated server. Without seeds, any cluster that contacts the server invites it. The [join filter](super::join_filter) restricts both cases, and the [bootstrap Paxos](super::bootstrap_paxos) runs the ballots.
+//! A cluster *invites* a server if one of the server's seeds belongs to it, or if it dials the
+//! server by node id. Other contact does not count, because the server may have taken over the
+//! address of an unrelated server. Without seeds, any cluster that contacts the server invites it.
+//! The [join filter](super::join_filter) restricts both cases, and the [bootstrap
+//! Paxos](super::bootstrap_paxos) runs the ballots.
 //!
-//! A restore replaces the cluster that its backup was taken from, even if that cluster still runs. A former member never bootstraps an empty cluster, because its clients would take that for the old one. The same holds for a directory with the files of another program, and for a server that was configured to join. These servers still join a cluster that exists.
+//! A restore replaces the cluster that its backup was taken from, even if that cluster still runs.
+//! A former member never bootstraps an empty cluster, because its clients would take that for the
+//! old one. The same holds for a directory with the files of another program, and for a server that
+//! was configured to join. These servers still join a cluster that exists.
 //!
-//! An unreachable seed may have the data, so `bootstrap` waits for it without a time limit. Several servers with that setting would then bootstrap separate clusters at once, when the last one starts. So a server gives precedence to a seed that also has `bootstrap`. If two servers are each other's seeds, the lower id has precedence.
+//! An unreachable seed may have the data, so `bootstrap` waits for it without a time limit. Several
+//! servers with that setting would then bootstrap separate clusters at once, when the last one
+//! starts. So a server gives precedence to a seed that also has `bootstrap`. If two servers are
+//! each other's seeds, the lower id has precedence.
 //!
-//! A server with `bootstrap` and no seeds may be a first member that has lost its disk. So it listens for 2 s before it bootstraps, or for 15 s if a member dials it meanwhile; on a loopback address it does not wait. If a cluster appears, the server logs how to join it or how to stay separate. Once other servers have joined, it warns `bootstrap is still set` at each start, until it has seeds.
+//! A server with `bootstrap` and no seeds may be a first member that has lost its disk. So it
+//! listens for 2 s before it bootstraps, or for 15 s if a member dials it meanwhile; on a loopback
+//! address it does not wait. If a cluster appears, the server logs how to join it or how to stay
+//! separate. Once other servers have joined, it warns `bootstrap is still set` at each start, until
+//! it has seeds.
 //!
-//! A directory remembers `--initial-cluster-state=existing`, since a tool may restart the server without the
-//! `--initial-*` flags. `--initial-cluster-state=new` revokes that.
+//! A directory remembers `--initial-cluster-state=existing`, since a tool may restart the server
+//! without the `--initial-*` flags. `--initial-cluster-state=new` revokes that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::discovery::SeedDiscovery;
-use super::bootstrap_quorum::{BootstrapQuorum, ServersById, absent_initial_members};
 use super::bootstrap_paxos::{BootstrapPaxos, BootstrapStep};
+use super::bootstrap_quorum::{BootstrapQuorum, ServersById, absent_initial_members};
+use super::discovery::SeedDiscovery;
 use super::join_filter::{AddressClaim, ClusterMismatch};
 use crate::replica::action::BootstrappedCluster;
 use crate::replica::config::BootstrapPolicy;
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{
-    AcceptorState, ClusterId, ClusterProposal, JoinedState, NodeId, RestoredCopy, ServerDescription, DiscoveryReply,
+    AcceptorState, ClusterId, ClusterProposal, DiscoveryReply, JoinedState, NodeId, RestoredCopy,
+    ServerDescription,
 };
 
-/// How long a server waits for seeds that do not resolve, before it joins the cluster that its other seeds report.
+/// How long a server waits for seeds that do not resolve, before it joins the cluster that its
+/// other seeds report.
 const SEED_TIMEOUT_MS: u64 = 3_000;
 
-/// What gossip, the peer links and the join filter have observed. The decision to join or bootstrap is based on this.
+/// What gossip, the peer links and the join filter have observed. The decision to join or bootstrap
+/// is based on this.
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica::lifecycle::membership) struct JoinEvidence {
     /// The time at which this server began to search for a cluster.
@@ -99,7 +117,9 @@ pub(in crate::replica::lifecycle::membership) fn next_step(
     let reason = match inputs.restrict_if_non_voter(inputs.decide()) {
         JoinDecision::Join(cluster_choice) => return SearchStep::Enter(cluster_choice),
         JoinDecision::BootstrapWith(quorum) => match paxos.step(quorum, discovery, now_ms) {
-            BootstrapStep::Chosen(entry) => return SearchStep::Enter(choice_from_entry(&own, &entry)),
+            BootstrapStep::Chosen(entry) => {
+                return SearchStep::Enter(choice_from_entry(&own, &entry));
+            }
             BootstrapStep::Store(acceptor) => return SearchStep::Store(acceptor),
             BootstrapStep::Wait(reason) => reason,
         },
@@ -109,7 +129,8 @@ pub(in crate::replica::lifecycle::membership) fn next_step(
         }
     };
 
-    // If servers seem to be missing while a seed is being ignored, report why it is ignored. That is more useful to the operator.
+    // If servers seem to be missing while a seed is being ignored, report why it is ignored. That
+    // is more useful to the operator.
     let lacks_servers = matches!(
         reason,
         ClusterWaitReason::NoBootstrap
@@ -120,7 +141,9 @@ pub(in crate::replica::lifecycle::membership) fn next_step(
             | ClusterWaitReason::AbsentSeeds(_)
     );
     SearchStep::Wait(match evidence.mismatch.clone() {
-        Some((ClusterMismatch::OtherName, seed)) if lacks_servers => ClusterWaitReason::OtherClusterName(seed),
+        Some((ClusterMismatch::OtherName, seed)) if lacks_servers => {
+            ClusterWaitReason::OtherClusterName(seed)
+        }
         Some((_, seed)) if lacks_servers => ClusterWaitReason::Unlisted(seed),
         _ => reason,
     })
@@ -130,12 +153,15 @@ impl JoinInputs<'_> {
     fn decide(&self) -> JoinDecision {
         let known = self.known_clusters();
 
-        // Rows 1 to 3 of the module's table. A restored server joins only once its data is hashed; before that, the data would count as different from the cluster's, and be quarantined.
+        // Rows 1 to 3 of the module's table. A restored server joins only once its data is hashed;
+        // before that, the data would count as different from the cluster's, and be quarantined.
         if !self.own.is_hashing() {
             let accepted =
                 self.paxos.accepted().filter(|entry| known.contains(&ClusterId(entry.cluster)));
             let accepted = accepted.map(|entry| choice_from_entry(self.own, entry));
-            if let Some(cluster_choice) = accepted.or_else(|| self.cluster_of_restore(self.own.copy()?)) {
+            if let Some(cluster_choice) =
+                accepted.or_else(|| self.cluster_of_restore(self.own.copy()?))
+            {
                 return JoinDecision::Join(cluster_choice);
             }
         }
@@ -143,24 +169,34 @@ impl JoinInputs<'_> {
             return JoinDecision::BootstrapWith(quorum);
         }
 
-        if known.is_empty() { self.decide_without_cluster() } else { self.decide_with_known_cluster() }
+        if known.is_empty() {
+            self.decide_without_cluster()
+        } else {
+            self.decide_with_known_cluster()
+        }
     }
 
-    /// Restricts a decision for a non-voter, which may join a cluster that exists but never bootstraps one.
+    /// Restricts a decision for a non-voter, which may join a cluster that exists but never
+    /// bootstraps one.
     fn restrict_if_non_voter(&self, decision: JoinDecision) -> JoinDecision {
         match decision {
             _ if !self.own.is_non_voter() => decision,
-            JoinDecision::Join(cluster_choice) if self.known_clusters().contains(&cluster_choice.cluster) => {
+            JoinDecision::Join(cluster_choice)
+                if self.known_clusters().contains(&cluster_choice.cluster) =>
+            {
                 JoinDecision::Join(cluster_choice)
             }
-            JoinDecision::Join(_) | JoinDecision::BootstrapWith(_) | JoinDecision::Wait(ClusterWaitReason::NoBootstrap) => {
+            JoinDecision::Join(_)
+            | JoinDecision::BootstrapWith(_)
+            | JoinDecision::Wait(ClusterWaitReason::NoBootstrap) => {
                 JoinDecision::Wait(ClusterWaitReason::NonVoter)
             }
             JoinDecision::Wait(_) => decision,
         }
     }
 
-    /// Decides whether to join or wait when some cluster is known to exist (rows 4 to 7 of the module's table).
+    /// Decides whether to join or wait when some cluster is known to exist (rows 4 to 7 of the
+    /// module's table).
     fn decide_with_known_cluster(&self) -> JoinDecision {
         let invitations = Vec::from_iter(self.inviting_clusters());
         let restored = self.discovery.poll.servers().find(|server| server.copy().is_some());
@@ -168,44 +204,64 @@ impl JoinInputs<'_> {
 
         JoinDecision::Wait(match (&invitations[..], restored) {
             ([_, _, ..], _) => ClusterWaitReason::SeveralClusters,
-            (_, Some(restored)) if !is_needed => ClusterWaitReason::BesideRestored(restored.name.clone()),
-            // This server has accepted the first entry of another new cluster. Paxos may have chosen that entry, and that cluster would then need this server's vote.
+            (_, Some(restored)) if !is_needed => {
+                ClusterWaitReason::BesideRestored(restored.name.clone())
+            }
+            // This server has accepted the first entry of another new cluster. Paxos may have
+            // chosen that entry, and that cluster would then need this server's vote.
             ([_], _) if !is_needed && self.paxos.accepted().is_some() => {
                 ClusterWaitReason::SeveralClusters
             }
             (&[cluster], _)
                 if self.has_tried_seeds() || is_needed && self.is_confirmed(cluster) =>
             {
-                return JoinDecision::Join(BootstrappedCluster { cluster, initial_configuration: None, seed: None });
+                return JoinDecision::Join(BootstrappedCluster {
+                    cluster,
+                    initial_configuration: None,
+                    seed: None,
+                });
             }
-            ([], _) if self.discovery.reported_clusters().next().is_none() => ClusterWaitReason::ContactedByUnknownCluster,
+            ([], _) if self.discovery.reported_clusters().next().is_none() => {
+                ClusterWaitReason::ContactedByUnknownCluster
+            }
             _ => ClusterWaitReason::SilentSeeds,
         })
     }
 
-    /// Decides whether to bootstrap or wait when no cluster is known (rows 8 to 13 of the module's table).
+    /// Decides whether to bootstrap or wait when no cluster is known (rows 8 to 13 of the module's
+    /// table).
     fn decide_without_cluster(&self) -> JoinDecision {
         let settings = &self.paxos.settings;
         let JoinEvidence { claim, mismatch, .. } = self.evidence;
-        JoinDecision::Wait(match (claim, mismatch, self.paxos.restored_peer(), settings.bootstrap) {
-            (Some(AddressClaim::ListedBy(name)), ..) => ClusterWaitReason::ListedByCluster(name.clone()),
-            (Some(AddressClaim::SeedOf(name)), ..) => ClusterWaitReason::SeedOfCluster(name.clone()),
-            (Some(AddressClaim::Unknown), ..) => ClusterWaitReason::Listening,
-            (_, Some((ClusterMismatch::Unlisted, name)), ..) => ClusterWaitReason::Unlisted(name.clone()),
-            (.., Some(name), _) => ClusterWaitReason::BesideRestored(name.clone()),
-            _ if let Some(reason) = &settings.bootstrap_ban => reason.clone(),
-            (.., BootstrapPolicy::Never) => ClusterWaitReason::NoBootstrap,
-            (.., BootstrapPolicy::Together(count)) => {
-                return JoinDecision::BootstrapWith(BootstrapQuorum::Expected(count));
-            }
-            (.., BootstrapPolicy::Majority(count)) => {
-                return JoinDecision::BootstrapWith(BootstrapQuorum::Listed(count));
-            }
-            (.., BootstrapPolicy::Alone) => return self.decide_lone_bootstrap(),
-        })
+        JoinDecision::Wait(
+            match (claim, mismatch, self.paxos.restored_peer(), settings.bootstrap) {
+                (Some(AddressClaim::ListedBy(name)), ..) => {
+                    ClusterWaitReason::ListedByCluster(name.clone())
+                }
+                (Some(AddressClaim::SeedOf(name)), ..) => {
+                    ClusterWaitReason::SeedOfCluster(name.clone())
+                }
+                (Some(AddressClaim::Unknown), ..) => ClusterWaitReason::Listening,
+                (_, Some((ClusterMismatch::Unlisted, name)), ..) => {
+                    ClusterWaitReason::Unlisted(name.clone())
+                }
+                (.., Some(name), _) => ClusterWaitReason::BesideRestored(name.clone()),
+                _ if let Some(reason) = &settings.bootstrap_ban => reason.clone(),
+                (.., BootstrapPolicy::Never) => ClusterWaitReason::NoBootstrap,
+                (.., BootstrapPolicy::Together(count)) => {
+                    return JoinDecision::BootstrapWith(BootstrapQuorum::Expected(count));
+                }
+                (.., BootstrapPolicy::Majority(count)) => {
+                    return JoinDecision::BootstrapWith(BootstrapQuorum::Listed(count));
+                }
+                (.., BootstrapPolicy::Alone) => return self.decide_lone_bootstrap(),
+            },
+        )
     }
 
-    /// Decides whether a server with `bootstrap` may create a cluster alone (row 13 of the module's table). It must wait if it has accepted another server's proposal, or if an unreachable seed may have a cluster that it belonged to before it lost its disk.
+    /// Decides whether a server with `bootstrap` may create a cluster alone (row 13 of the module's
+    /// table). It must wait if it has accepted another server's proposal, or if an unreachable seed
+    /// may have a cluster that it belonged to before it lost its disk.
     fn decide_lone_bootstrap(&self) -> JoinDecision {
         let initial_members = ServersById::from([(self.own.id, self.own)]);
         if let Some(entry) = self.paxos.accepted() {
@@ -217,11 +273,16 @@ impl JoinInputs<'_> {
         } else if let Some(seed) = self.discovery.seed_servers().find(|seed| self.yields_to(seed)) {
             JoinDecision::Wait(ClusterWaitReason::OtherBootstrapper(seed.name.clone()))
         } else {
-            JoinDecision::Join(choice_from_entry(self.own, &self.paxos.new_entry(self.own, &initial_members)))
+            JoinDecision::Join(choice_from_entry(
+                self.own,
+                &self.paxos.new_entry(self.own, &initial_members),
+            ))
         }
     }
 
-    /// Returns whether `seed` also has `bootstrap`, and has precedence over this server. This server has precedence only if it has the lower id and is itself a seed of that server; otherwise that server would not wait for it.
+    /// Returns whether `seed` also has `bootstrap`, and has precedence over this server. This
+    /// server has precedence only if it has the lower id and is itself a seed of that server;
+    /// otherwise that server would not wait for it.
     fn yields_to(&self, seed: &ServerDescription) -> bool {
         let seed_yields = self.own.id < seed.id && self.paxos.is_seed_of(seed.id);
         seed.as_searching().is_some_and(|search| search.bootstraps_alone) && !seed_yields
@@ -239,7 +300,9 @@ impl JoinInputs<'_> {
         answering.chain(reported).chain(contacting).collect()
     }
 
-    /// Returns the cluster that a restored server should join: one that was created from the same backup, or that reserves its etcd member id. A cluster that already has a member with this server's name comes from an earlier restore, and does not count.
+    /// Returns the cluster that a restored server should join: one that was created from the same
+    /// backup, or that reserves its etcd member id. A cluster that already has a member with this
+    /// server's name comes from an earlier restore, and does not count.
     fn cluster_of_restore(&self, copy: &RestoredCopy) -> Option<BootstrappedCluster> {
         let is_own = |answer: &&DiscoveryReply| {
             answer.from.origin() == copy.origin && !answer.has_duplicate_name
@@ -247,11 +310,16 @@ impl JoinInputs<'_> {
         };
         self.discovery.poll.responses().filter(is_own).find_map(|answer| {
             let seed = Some(answer.from.peer_addr.clone());
-            Some(BootstrappedCluster { cluster: answer.from.cluster()?, initial_configuration: None, seed })
+            Some(BootstrappedCluster {
+                cluster: answer.from.cluster()?,
+                initial_configuration: None,
+                seed,
+            })
         })
     }
 
-    /// Returns the clusters that this server may join: those whose data its seeds have, and one that has dialed it by id. Without seeds, returns all clusters that contact it.
+    /// Returns the clusters that this server may join: those whose data its seeds have, and one
+    /// that has dialed it by id. Without seeds, returns all clusters that contact it.
     fn inviting_clusters(&self) -> BTreeSet<ClusterId> {
         if !self.discovery.has_seeds() {
             return self.evidence.clusters.clone();
@@ -261,7 +329,8 @@ impl JoinInputs<'_> {
         let mut clusters = BTreeSet::from_iter(
             with_data.map(|(cluster, _)| cluster).chain(self.evidence.dialed_by),
         );
-        // The members of a replaced cluster stop, but their last reports stay recorded. So if several clusters were reported, keep only those with a member that still responds.
+        // The members of a replaced cluster stop, but their last reports stay recorded. So if
+        // several clusters were reported, keep only those with a member that still responds.
         if clusters.len() > 1 && self.discovery.has_tried_all() {
             clusters.retain(|cluster| self.members().any(|member| member.cluster == *cluster));
         }
@@ -274,9 +343,11 @@ impl JoinInputs<'_> {
             || self.members().any(|member| member.cluster == cluster && member.has_leader)
     }
 
-    /// Returns whether a majority of the seeds reports `cluster`, or it has dialed this server by id. A single stale seed is then not the only evidence for it.
+    /// Returns whether a majority of the seeds reports `cluster`, or it has dialed this server by
+    /// id. A single stale seed is then not the only evidence for it.
     fn is_confirmed(&self, cluster: ClusterId) -> bool {
-        let seeds = self.discovery.other_seed_addrs().count() + self.discovery.seeds.unresolved.len();
+        let seeds =
+            self.discovery.other_seed_addrs().count() + self.discovery.seeds.unresolved.len();
         let reports =
             self.discovery.reported_clusters().filter(|(reported, _)| *reported == cluster).count();
         self.evidence.dialed_by == Some(cluster) || reports > seeds / 2
@@ -295,7 +366,8 @@ fn choice_from_entry(own: &ServerDescription, entry: &ClusterProposal) -> Bootst
     let mut others = configuration.members.iter().filter(|(id, _)| **id != own.id);
     let seed = others.next().map(|(_, member)| member.peer_addr.clone());
 
-    // An initial member that lacks the entry's restored state starts without the entry, and receives the snapshot from the leader.
+    // An initial member that lacks the entry's restored state starts without the entry, and
+    // receives the snapshot from the leader.
     let has_state = own.origin() == entry.origin && own.copy_state() == entry.state;
     let first = (has_state && configuration.contains(own.id)).then_some(configuration);
     BootstrappedCluster { cluster: ClusterId(entry.cluster), initial_configuration: first, seed }

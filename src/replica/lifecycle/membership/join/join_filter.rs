@@ -1,6 +1,8 @@
-//! Checks whether a server without data may join a cluster that it has come into contact with. The [join decision](super::join_decision) uses the result.
+//! Checks whether a server without data may join a cluster that it has come into contact with. The
+//! [join decision](super::join_decision) uses the result.
 //!
-//! Members include their member list in each state request and response. With `confirm-joins`, the server compares that list with its own initial member list:
+//! Members include their member list in each state request and response. With `confirm-joins`, the
+//! server compares that list with its own initial member list:
 //!
 //! | the cluster | the server |
 //! |---|---|
@@ -11,31 +13,41 @@
 //! | has a majority of voters that the server lists, or may list once all names are resolved | waits for `MemberAdd` |
 //! | is any other | treats that seed as unreachable |
 //!
-//! A voter is *listed* if the server's list has its name with its address, in any spelling, or with an address at which it has responded. A server with a different `cluster-name` is always treated as unreachable.
+//! A voter is *listed* if the server's list has its name with its address, in any spelling, or with
+//! an address at which it has responded. A server with a different `cluster-name` is always treated
+//! as unreachable.
 //!
-//! A server reads its list once, and a voter may move afterwards. The voters that have not moved then identify the cluster, and gossip supplies the new address. They must be a majority: names such as `etcd-1` are common, so a single match may be a member of another cluster that has taken over an address.
+//! A server reads its list once, and a voter may move afterwards. The voters that have not moved
+//! then identify the cluster, and gossip supplies the new address. They must be a majority: names
+//! such as `etcd-1` are common, so a single match may be a member of another cluster that has taken
+//! over an address.
 //!
-//! An initial member that has never started has only a reservation. Its name counts as free, so that it can
-//! still join from another address.
+//! An initial member that has never started has only a reservation. Its name counts as free, so
+//! that it can still join from another address.
 //!
-//! Gossip messages carry neither member lists nor cluster names. So a server that depends on these checks does not gossip until it has a cluster.
+//! Gossip messages carry neither member lists nor cluster names. So a server that depends on these
+//! checks does not gossip until it has a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use super::discovery::SeedDiscovery;
-use crate::replica::config::{BootstrapPolicy, ReplicaConfig, MAX_MEMBERS};
+use crate::replica::config::{BootstrapPolicy, MAX_MEMBERS, ReplicaConfig};
 use crate::replica::peers::AddressBook;
 use crate::types::{
-    ClusterId, DiscoveredMember, JoinedState, MemberEntry, ServerDescription, DiscoveryRequest, addresses,
+    ClusterId, DiscoveredMember, DiscoveryRequest, JoinedState, MemberEntry, ServerDescription,
+    addresses,
 };
 
-/// How long a server without seeds listens for an existing cluster before it bootstraps one. Members dial and poll a missing peer every second.
+/// How long a server without seeds listens for an existing cluster before it bootstraps one.
+/// Members dial and poll a missing peer every second.
 pub(crate) const LISTEN_MS: u64 = 2_000;
-/// How long a server without seeds listens for an existing cluster once a cluster has dialed it. A state request from that cluster should follow the dial.
+/// How long a server without seeds listens for an existing cluster once a cluster has dialed it. A
+/// state request from that cluster should follow the dial.
 const LISTEN_AFTER_DIAL_MS: u64 = 15_000;
 
-/// Checks which clusters a server without data may join, based on its settings and on the requests and responses that it has received.
+/// Checks which clusters a server without data may join, based on its settings and on the requests
+/// and responses that it has received.
 #[derive(Debug, Default)]
 pub(in crate::replica::lifecycle::membership) struct JoinFilter {
     own: DiscoveredMember,
@@ -50,11 +62,14 @@ pub(in crate::replica::lifecycle::membership) struct JoinFilter {
     began_ms: Option<u64>,
     /// The last response of each seed, by address, and the reason why it is ignored, if it is.
     seed_responses: BTreeMap<String, (ServerDescription, Option<ClusterMismatch>)>,
-    /// The clusters that have dialed a peer link to this server's address. A cluster dials only its members, so each of them expects a server here.
+    /// The clusters that have dialed a peer link to this server's address. A cluster dials only its
+    /// members, so each of them expects a server here.
     dialers: BTreeSet<ClusterId>,
-    /// The last member whose request invited this server to join its cluster, and the time of that request.
+    /// The last member whose request invited this server to join its cluster, and the time of that
+    /// request.
     inviter: Option<(ServerDescription, u64)>,
-    /// An existing cluster's claim on this server's address, which prevents a bootstrap. It never expires, because a cluster that stops making contact may only be restarting.
+    /// An existing cluster's claim on this server's address, which prevents a bootstrap. It never
+    /// expires, because a cluster that stops making contact may only be restarting.
     claim: Option<AddressClaim>,
     /// The backup hash of the last restored server that sent a request.
     restored_origin: Option<u64>,
@@ -63,7 +78,8 @@ pub(in crate::replica::lifecycle::membership) struct JoinFilter {
 /// The reason why a server may not join a cluster, most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::replica::lifecycle::membership) enum ClusterMismatch {
-    /// This is the cluster that the server is configured to join, but the cluster does not expect the server.
+    /// This is the cluster that the server is configured to join, but the cluster does not expect
+    /// the server.
     Unlisted,
     /// The cluster has a different `cluster-name`.
     OtherName,
@@ -71,7 +87,8 @@ pub(in crate::replica::lifecycle::membership) enum ClusterMismatch {
     Unrelated,
 }
 
-/// Evidence that an existing cluster uses the address of a server that would otherwise bootstrap without seeds.
+/// Evidence that an existing cluster uses the address of a server that would otherwise bootstrap
+/// without seeds.
 #[derive(Clone, Debug)]
 pub(in crate::replica::lifecycle::membership) enum AddressClaim {
     /// The server has not listened for long enough to rule out such a cluster.
@@ -87,11 +104,16 @@ impl JoinFilter {
         let identity = &config.gossip.identity;
         let is_empty = config.start.restored.is_none();
         let is_reachable = !is_local(&identity.peer_addr);
-        // Ignore extra loopback URLs of a server that other machines can reach. Any machine may have such a URL, so it does not identify this server.
+        // Ignore extra loopback URLs of a server that other machines can reach. Any machine may
+        // have such a URL, so it does not identify this server.
         let extra = addresses(&config.peer_urls).filter(|addr| !is_reachable || !is_local(addr));
         let addrs = extra.chain([identity.peer_addr.clone()]).collect();
         JoinFilter {
-            own: DiscoveredMember { name: identity.name.clone(), addrs, ..DiscoveredMember::default() },
+            own: DiscoveredMember {
+                name: identity.name.clone(),
+                addrs,
+                ..DiscoveredMember::default()
+            },
             cluster_name: config.settings.cluster_name.clone(),
             listed: config.listed_members.clone(),
             confirm_joins: config.settings.membership.confirm_joins && is_empty,
@@ -103,12 +125,17 @@ impl JoinFilter {
         }
     }
 
-    /// Returns whether this server must not gossip until it has a cluster, because it depends on member lists or cluster names, which gossip does not carry.
-    pub(in crate::replica::lifecycle::membership) fn suppresses_gossip(&self, discovery: &SeedDiscovery) -> bool {
+    /// Returns whether this server must not gossip until it has a cluster, because it depends on
+    /// member lists or cluster names, which gossip does not carry.
+    pub(in crate::replica::lifecycle::membership) fn suppresses_gossip(
+        &self,
+        discovery: &SeedDiscovery,
+    ) -> bool {
         self.needs_listing(discovery) || !self.cluster_name.is_empty()
     }
 
-    /// Returns whether a member's request counts as an invitation only if its member list contains this server.
+    /// Returns whether a member's request counts as an invitation only if its member list contains
+    /// this server.
     fn needs_listing(&self, discovery: &SeedDiscovery) -> bool {
         self.confirm_joins || self.bootstraps_without_seeds(discovery)
     }
@@ -117,12 +144,18 @@ impl JoinFilter {
         self.bootstraps_alone && !discovery.has_seeds()
     }
 
-    /// Forgets the responses from addresses that are no longer seeds, and an inviting member that has timed out or been replaced.
-    pub(in crate::replica::lifecycle::membership) fn tick(&mut self, discovery: &SeedDiscovery, now_ms: u64) {
+    /// Forgets the responses from addresses that are no longer seeds, and an inviting member that
+    /// has timed out or been replaced.
+    pub(in crate::replica::lifecycle::membership) fn tick(
+        &mut self,
+        discovery: &SeedDiscovery,
+        now_ms: u64,
+    ) {
         self.began_ms.get_or_insert(now_ms);
         self.seed_responses.retain(|addr, _| discovery.other_seed_addrs().any(|seed| seed == addr));
         self.inviter.take_if(|(inviter, at_ms)| {
-            now_ms >= *at_ms + LISTEN_AFTER_DIAL_MS || discovery.is_addr_taken_over(inviter.id, &inviter.peer_addr)
+            now_ms >= *at_ms + LISTEN_AFTER_DIAL_MS
+                || discovery.is_addr_taken_over(inviter.id, &inviter.peer_addr)
         });
     }
 
@@ -133,7 +166,8 @@ impl JoinFilter {
         }
     }
 
-    /// Records another server's state request. A request from a member may claim this server's address, or invite this server to join.
+    /// Records another server's state request. A request from a member may claim this server's
+    /// address, or invite this server to join.
     pub(in crate::replica::lifecycle::membership) fn record_request(
         &mut self,
         request: &DiscoveryRequest,
@@ -160,21 +194,29 @@ impl JoinFilter {
             }
         }
 
-        // A restored server that contacted this server earlier may have bootstrapped without it. That cluster's invitation counts even though it does not list this server.
+        // A restored server that contacted this server earlier may have bootstrapped without it.
+        // That cluster's invitation counts even though it does not list this server.
         let is_awaited_restore = !self.confirm_joins && self.restored_origin == Some(member.origin);
         let is_invited = is_listed || is_awaited_restore || !self.needs_listing(discovery);
-        // An inviter without a leader may be partitioned from its cluster, so it must not replace an inviter that has a leader.
-        if is_invited && (member.has_leader || !self.inviter().is_some_and(ServerDescription::has_leader)) {
+        // An inviter without a leader may be partitioned from its cluster, so it must not replace
+        // an inviter that has a leader.
+        if is_invited
+            && (member.has_leader || !self.inviter().is_some_and(ServerDescription::has_leader))
+        {
             self.inviter = Some((sender.clone(), now_ms));
         }
     }
 
-    /// Returns whether the cluster of `member` lists this server's name at this server's address. A member without a log entry sends no list; then a dial from its cluster counts instead.
+    /// Returns whether the cluster of `member` lists this server's name at this server's address. A
+    /// member without a log entry sends no list; then a dial from its cluster counts instead.
     fn is_listed_by(&self, member: &JoinedState, address_book: &AddressBook) -> bool {
         if member.members.is_empty() {
             return self.dialers.contains(&member.cluster);
         }
-        member.members.iter().any(|listed| listed.name == self.own.name && self.is_own_addr(listed, address_book))
+        member
+            .members
+            .iter()
+            .any(|listed| listed.name == self.own.name && self.is_own_addr(listed, address_book))
     }
 
     /// Returns the member that most recently invited this server to join.
@@ -182,7 +224,8 @@ impl JoinFilter {
         self.inviter.as_ref().map(|(inviter, _)| inviter)
     }
 
-    /// Returns any existing cluster's claim on this server's address. Returns `None` unless this server would bootstrap without seeds.
+    /// Returns any existing cluster's claim on this server's address. Returns `None` unless this
+    /// server would bootstrap without seeds.
     pub(super) fn claim(&self, discovery: &SeedDiscovery, now_ms: u64) -> Option<AddressClaim> {
         if !self.bootstraps_without_seeds(discovery) {
             return None;
@@ -194,7 +237,8 @@ impl JoinFilter {
         self.claim.clone().or(is_listening.then_some(AddressClaim::Unknown))
     }
 
-    /// Records and checks the response of the server at `from`. Returns false if this server may not join it, in which case the caller treats it as unreachable.
+    /// Records and checks the response of the server at `from`. Returns false if this server may
+    /// not join it, in which case the caller treats it as unreachable.
     pub(in crate::replica::lifecycle::membership) fn check_response(
         &mut self,
         from: &str,
@@ -202,7 +246,8 @@ impl JoinFilter {
         address_book: &mut AddressBook,
         now_ms: u64,
     ) -> bool {
-        // Record the response before the check, because the address that it came from may prove that the sender is in this server's list.
+        // Record the response before the check, because the address that it came from may prove
+        // that the sender is in this server's list.
         self.seed_responses.insert(from.to_owned(), (server.clone(), None));
         let mismatch = match server.as_member() {
             _ if !server.matches_cluster_name(&self.cluster_name) => ClusterMismatch::OtherName,
@@ -225,30 +270,40 @@ impl JoinFilter {
             .min()
     }
 
-    /// Returns the addresses to resolve in order to compare this server's initial member list with a cluster's `members`.
-    fn addrs_to_resolve<'a>(&'a self, members: &'a [DiscoveredMember]) -> impl Iterator<Item = String> {
+    /// Returns the addresses to resolve in order to compare this server's initial member list with
+    /// a cluster's `members`.
+    fn addrs_to_resolve<'a>(
+        &'a self,
+        members: &'a [DiscoveredMember],
+    ) -> impl Iterator<Item = String> {
         let stated = members.iter().chain([&self.own]).flat_map(|member| member.addrs.clone());
         self.listed.iter().flat_map(MemberEntry::addrs).chain(stated)
     }
 
-    /// Compares a cluster's member list with this server's initial member list. Returns `None` if this server may join.
+    /// Compares a cluster's member list with this server's initial member list. Returns `None` if
+    /// this server may join.
     fn find_mismatch(
         &self,
         JoinedState { cluster, members, .. }: &JoinedState,
         address_book: &AddressBook,
     ) -> Option<ClusterMismatch> {
         let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter));
-        // A reservation with this server's name does not make the name taken, because the leader assigns it to this server.
+        // A reservation with this server's name does not make the name taken, because the leader
+        // assigns it to this server.
         let is_name_free =
             members.iter().all(|member| member.is_reservation || member.name != self.own.name);
         let names_all = voters.iter().all(|voter| self.addrs_of(&voter.name).next().is_some());
-        let listed = voters.iter().filter(|voter| self.lists(voter, *cluster, address_book)).count();
+        let listed =
+            voters.iter().filter(|voter| self.lists(voter, *cluster, address_book)).count();
         let knows_voters = voters.is_empty() || names_all && listed > voters.len() / 2;
-        if members.iter().any(|member| self.is_own_addr(member, address_book)) || is_name_free && knows_voters {
+        if members.iter().any(|member| self.is_own_addr(member, address_book))
+            || is_name_free && knows_voters
+        {
             return None;
         }
 
-        // Different spellings of an address may delay a join, but must never allow a second cluster. So while a lookup is pending or has failed, assume that the addresses match.
+        // Different spellings of an address may delay a join, but must never allow a second
+        // cluster. So while a lookup is pending or has failed, assume that the addresses match.
         let is_pending = self.addrs_to_resolve(members).any(|addr| address_book.is_pending(&addr));
         let may_be_listed = voters.iter().filter(|voter| {
             self.lists(voter, *cluster, address_book)
@@ -259,26 +314,40 @@ impl JoinFilter {
     }
 
     /// Returns whether this server's initial member list contains `voter`, by name and address.
-    fn lists(&self, voter: &DiscoveredMember, cluster: ClusterId, address_book: &AddressBook) -> bool {
+    fn lists(
+        &self,
+        voter: &DiscoveredMember,
+        cluster: ClusterId,
+        address_book: &AddressBook,
+    ) -> bool {
         let answers = self
             .seed_responses
             .iter()
             .filter(|(_, (seed, _))| seed.name == voter.name && seed.cluster() == Some(cluster));
         let mut known = voter.addrs.iter().chain(answers.map(|(addr, _)| addr));
-        known.any(|addr| self.addrs_of(&voter.name).any(|listed| address_book.are_same_socket(&listed, addr)))
+        known.any(|addr| {
+            self.addrs_of(&voter.name).any(|listed| address_book.are_same_socket(&listed, addr))
+        })
     }
 
     /// Returns the addresses that this server's initial member list has for `name`.
     fn addrs_of(&self, name: &str) -> impl Iterator<Item = String> {
-        self.listed.iter().filter(move |member_entry| member_entry.name == name).flat_map(MemberEntry::addrs)
+        self.listed
+            .iter()
+            .filter(move |member_entry| member_entry.name == name)
+            .flat_map(MemberEntry::addrs)
     }
 
     fn is_own_addr(&self, member: &DiscoveredMember, address_book: &AddressBook) -> bool {
-        member.addrs.iter().any(|addr| self.own.addrs.iter().any(|own| address_book.are_same_socket(own, addr)))
+        member
+            .addrs
+            .iter()
+            .any(|addr| self.own.addrs.iter().any(|own| address_book.are_same_socket(own, addr)))
     }
 }
 
-/// Returns whether `addr` is a loopback address or a Unix socket, which only this machine can reach.
+/// Returns whether `addr` is a loopback address or a Unix socket, which only this machine can
+/// reach.
 pub(crate) fn is_local(addr: &str) -> bool {
     addr.parse().is_ok_and(|socket: SocketAddr| socket.ip().is_loopback())
         || addr.starts_with("localhost:")
@@ -292,7 +361,8 @@ mod tests {
     use crate::replica::seeds::ResolvedSeeds;
     use crate::types::NodeId;
 
-    /// Parses `NAME=HOST` pairs. An upper-case name is a learner, and a trailing `?` marks a reservation.
+    /// Parses `NAME=HOST` pairs. An upper-case name is a learner, and a trailing `?` marks a
+    /// reservation.
     fn listings(text: &str) -> Vec<DiscoveredMember> {
         let stored_entry = |(name, host): (&str, &str)| DiscoveredMember {
             name: name.trim_end_matches('?').to_lowercase(),
@@ -319,7 +389,8 @@ mod tests {
         }
     }
 
-    /// Returns an address book in which the hosts `v` to `z` resolve to 10.0.0.1 to 10.0.0.5, and `late` does not resolve.
+    /// Returns an address book in which the hosts `v` to `z` resolve to 10.0.0.1 to 10.0.0.5, and
+    /// `late` does not resolve.
     fn book() -> AddressBook {
         let hosts = ('v'..='z')
             .zip(1..)
@@ -364,7 +435,12 @@ mod tests {
             ("no lookup yet", "s=v t=w u=x", "a=other", unlisted),
         ] {
             let mut join_filter = join_filter(list);
-            let is_accepted = join_filter.check_response("10.0.0.3:1", &member_with_list(members), &mut book(), 0);
+            let is_accepted = join_filter.check_response(
+                "10.0.0.3:1",
+                &member_with_list(members),
+                &mut book(),
+                0,
+            );
             assert_eq!(is_accepted, mismatch.is_none(), "{case}");
             assert_eq!(join_filter.mismatch().map(|(found, _)| found), mismatch, "{case}");
         }

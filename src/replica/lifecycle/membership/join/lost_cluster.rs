@@ -1,18 +1,23 @@
 //! Decides when a member without data abandons a cluster that has lost all its data.
 //!
-//! A *blank* member has stored a cluster id, but no log entry, snapshot or vote, so it has nothing to lose. The stored id prevents it from bootstrapping or joining another cluster. It therefore keeps polling its seeds, and abandons the id once their responses show that the cluster is lost. It then needs a new node id, because gossip and quarantined files assume that a node id belongs to only one cluster.
+//! A *blank* member has stored a cluster id, but no log entry, snapshot or vote, so it has nothing
+//! to lose. The stored id prevents it from bootstrapping or joining another cluster. It therefore
+//! keeps polling its seeds, and abandons the id once their responses show that the cluster is lost.
+//! It then needs a new node id, because gossip and quarantined files assume that a node id belongs
+//! to only one cluster.
 
 use std::collections::BTreeSet;
 
 use super::discovery::SeedDiscovery;
-use crate::replica::lifecycle::membership::context::MembershipContext;
 use crate::raft::Raft;
 use crate::replica::action::ShutdownReason;
 use crate::replica::config::MAX_MEMBERS;
+use crate::replica::lifecycle::membership::context::MembershipContext;
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{ClusterId, Index, NodeId, PeerInfo, ServerDescription};
 
-/// How long the seeds' responses must show that a cluster is lost before it is abandoned. The delay covers members that are only restarting.
+/// How long the seeds' responses must show that a cluster is lost before it is abandoned. The delay
+/// covers members that are only restarting.
 const CONFIRM_MS: u64 = 3_000;
 
 /// The time since which the cluster of a member without data has appeared to be lost.
@@ -20,7 +25,8 @@ const CONFIRM_MS: u64 = 3_000;
 pub(in crate::replica::lifecycle::membership) struct ClusterLossTimer(Option<u64>);
 
 impl ClusterLossTimer {
-    /// Updates the timer. Once `cluster` has appeared lost for long enough, returns the shutdown reason with which this member abandons it.
+    /// Updates the timer. Once `cluster` has appeared lost for long enough, returns the shutdown
+    /// reason with which this member abandons it.
     pub(in crate::replica::lifecycle::membership) fn advance(
         &mut self,
         cluster: ClusterId,
@@ -34,13 +40,16 @@ impl ClusterLossTimer {
         }
 
         let since_ms = *self.0.get_or_insert(now_ms);
-        let is_confirmed = now_ms >= since_ms + CONFIRM_MS && discovery.poll.is_newer_than(since_ms);
+        let is_confirmed =
+            now_ms >= since_ms + CONFIRM_MS && discovery.poll.is_newer_than(since_ms);
         let replacements = replacement_clusters(cluster, discovery);
-        (is_confirmed && replacements.len() <= 1).then(|| ShutdownReason::RestartEmpty(replacements.first().copied()))
+        (is_confirmed && replacements.len() <= 1)
+            .then(|| ShutdownReason::RestartEmpty(replacements.first().copied()))
     }
 }
 
-/// Returns why this member of `cluster` has received no data from a leader yet, if the leader's peer info or the seeds' responses show a reason.
+/// Returns why this member of `cluster` has received no data from a leader yet, if the leader's
+/// peer info or the seeds' responses show a reason.
 pub(in crate::replica::lifecycle::membership) fn waiting_reason<R>(
     cluster: ClusterId,
     discovery: &SeedDiscovery,
@@ -80,12 +89,19 @@ fn is_blank_and_leaderless(raft: &Raft) -> bool {
     is_blank(raft) && raft.leadership().1.is_none()
 }
 
-/// Returns whether `cluster` appears to be lost. No seed may have its data. In addition, either all seeds respond and report the same of their own seeds, or another cluster is taking its place.
-pub(in crate::replica::lifecycle::membership) fn is_lost(cluster: ClusterId, discovery: &SeedDiscovery) -> bool {
-    // A restored seed may reach a surviving member that this server cannot. So it counts as a replacement only if all of its own seeds respond, and none has data of the cluster.
+/// Returns whether `cluster` appears to be lost. No seed may have its data. In addition, either all
+/// seeds respond and report the same of their own seeds, or another cluster is taking its place.
+pub(in crate::replica::lifecycle::membership) fn is_lost(
+    cluster: ClusterId,
+    discovery: &SeedDiscovery,
+) -> bool {
+    // A restored seed may reach a surviving member that this server cannot. So it counts as a
+    // replacement only if all of its own seeds respond, and none has data of the cluster.
     let is_successor = |seed: &ServerDescription| match seed.as_searching() {
         Some(search) => {
-            search.copy.is_some() && search.reaches_all_seeds && !search.seed_clusters.contains(&cluster)
+            search.copy.is_some()
+                && search.reaches_all_seeds
+                && !search.seed_clusters.contains(&cluster)
         }
         None => seed.has_leader(),
     };
@@ -97,7 +113,8 @@ pub(in crate::replica::lifecycle::membership) fn is_lost(cluster: ClusterId, dis
         && (are_all_heard && discovery.has_seeds() || discovery.poll.servers().any(is_successor))
 }
 
-/// Returns the clusters with a leader that this server could join instead of the `lost` one. If some were created from `lost` by a forced recovery, returns only those.
+/// Returns the clusters with a leader that this server could join instead of the `lost` one. If
+/// some were created from `lost` by a forced recovery, returns only those.
 fn replacement_clusters(lost: ClusterId, discovery: &SeedDiscovery) -> BTreeSet<ClusterId> {
     let members = discovery.poll.servers().filter_map(ServerDescription::as_member);
     let serving = members.filter(|member| member.has_leader);

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{ServerDescription, LifecycleState, DiscoveryReply};
+use crate::types::{DiscoveryReply, LifecycleState, ServerDescription};
 
 /// The normal interval between two state requests to the same server.
 const INTERVAL_MS: u64 = 500;
-/// The shorter polling interval that applies while responses keep changing, so that a bootstrap proceeds quickly.
+/// The shorter polling interval that applies while responses keep changing, so that a bootstrap
+/// proceeds quickly.
 const BUSY_INTERVAL_MS: u64 = 40;
 /// How long the shorter polling interval applies after a change.
 const BUSY_MS: u64 = 1_000;
@@ -33,15 +34,22 @@ struct PolledServer {
 }
 
 impl StatePoller {
-    /// Returns those of `addrs` that are due for a request, and marks them as requested. Forgets all addresses that are not in `addrs`.
-    pub(in crate::replica::lifecycle::membership) fn take_due(&mut self, addrs: &BTreeSet<&String>, now_ms: u64) -> Vec<String> {
+    /// Returns those of `addrs` that are due for a request, and marks them as requested. Forgets
+    /// all addresses that are not in `addrs`.
+    pub(in crate::replica::lifecycle::membership) fn take_due(
+        &mut self,
+        addrs: &BTreeSet<&String>,
+        now_ms: u64,
+    ) -> Vec<String> {
         self.peers.retain(|addr, _| addrs.contains(addr));
         let mut due_addrs = Vec::new();
         for addr in addrs {
             let peer = self.peers.entry((*addr).clone()).or_default();
             let pause_ms = match (peer.has_ended, peer.has_responded) {
                 (false, _) => REQUEST_TIMEOUT_MS,
-                // A server that is hidden from gossip rejects gossip exchanges, and that failure may arrive before its response to the state request. Wait the full interval, so that the response is not dropped.
+                // A server that is hidden from gossip rejects gossip exchanges, and that failure
+                // may arrive before its response to the state request. Wait the full interval, so
+                // that the response is not dropped.
                 (true, false) if peer.response.is_some() => INTERVAL_MS,
                 (true, _) if now_ms < self.busy_until_ms => BUSY_INTERVAL_MS,
                 (true, _) => INTERVAL_MS,
@@ -49,7 +57,12 @@ impl StatePoller {
             if peer.requested_ms.is_none_or(|at_ms| now_ms >= at_ms + pause_ms) {
                 let response = peer.response.take().filter(|_| peer.has_responded);
                 let previous_request_ms = peer.requested_ms;
-                *peer = PolledServer { requested_ms: Some(now_ms), previous_request_ms, response, ..PolledServer::default() };
+                *peer = PolledServer {
+                    requested_ms: Some(now_ms),
+                    previous_request_ms,
+                    response,
+                    ..PolledServer::default()
+                };
                 due_addrs.push((*addr).clone());
             }
         }
@@ -62,7 +75,12 @@ impl StatePoller {
     }
 
     /// Records the response of the server at `from`.
-    pub(in crate::replica::lifecycle::membership) fn record_response(&mut self, from: &str, response: DiscoveryReply, now_ms: u64) {
+    pub(in crate::replica::lifecycle::membership) fn record_response(
+        &mut self,
+        from: &str,
+        response: DiscoveryReply,
+        now_ms: u64,
+    ) {
         let addr = if self.peers.contains_key(from) { from } else { &response.from.peer_addr };
         let Some(peer) = self.peers.get_mut(addr) else { return };
         if peer.response.as_ref() != Some(&response) {
@@ -80,7 +98,8 @@ impl StatePoller {
         }
     }
 
-    /// Updates the stored response of a server with the Paxos acceptor state from its own request, if that state is newer.
+    /// Updates the stored response of a server with the Paxos acceptor state from its own request,
+    /// if that state is newer.
     pub(super) fn update_from_request(&mut self, requester: &ServerDescription) {
         let Some(asked) = requester.acceptor() else { return };
         for response in self.peers.values_mut().filter_map(|peer| peer.response.as_mut()) {
@@ -101,21 +120,30 @@ impl StatePoller {
 
     /// Returns whether the server at `addr` has been tried at least once, successfully or not.
     pub(super) fn has_tried(&self, addr: &str) -> bool {
-        self.peers.get(addr).is_some_and(|peer| peer.has_ended || peer.previous_request_ms.is_some())
+        self.peers
+            .get(addr)
+            .is_some_and(|peer| peer.has_ended || peer.previous_request_ms.is_some())
     }
 
     /// Returns whether all stored responses belong to requests that were sent after `since_ms`.
     pub(in crate::replica::lifecycle::membership) fn is_newer_than(&self, since_ms: u64) -> bool {
-        self.peers.values().all(|peer| peer.response.is_none() || peer.previous_request_ms > Some(since_ms))
+        self.peers
+            .values()
+            .all(|peer| peer.response.is_none() || peer.previous_request_ms > Some(since_ms))
     }
 
-    /// Returns the latest response from each address. A server with several addresses appears several times.
-    pub(in crate::replica::lifecycle::membership) fn responses(&self) -> impl Iterator<Item = &DiscoveryReply> + Clone {
+    /// Returns the latest response from each address. A server with several addresses appears
+    /// several times.
+    pub(in crate::replica::lifecycle::membership) fn responses(
+        &self,
+    ) -> impl Iterator<Item = &DiscoveryReply> + Clone {
         self.peers.values().filter_map(|peer| peer.response.as_ref())
     }
 
     /// Returns the sender of the latest response from each address.
-    pub(in crate::replica::lifecycle::membership) fn servers(&self) -> impl Iterator<Item = &ServerDescription> + Clone {
+    pub(in crate::replica::lifecycle::membership) fn servers(
+        &self,
+    ) -> impl Iterator<Item = &ServerDescription> + Clone {
         self.responses().map(|response| &response.from)
     }
 }

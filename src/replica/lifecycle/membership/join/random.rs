@@ -1,15 +1,17 @@
-//! Runs the bootstrap Paxos under random partitions, crashes and delays, and checks that the servers agree on one cluster.
+//! Runs the bootstrap Paxos under random partitions, crashes and delays, and checks that the
+//! servers agree on one cluster.
 //!
-//! The simulated servers have no gossip and no Raft. Once a server has entered a cluster, it only responds to state requests as a member.
+//! The simulated servers have no gossip and no Raft. Once a server has entered a cluster, it only
+//! responds to state requests as a member.
 #![allow(missing_docs, reason = "the name of a search says what it checks")]
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::discovery::SeedDiscovery;
+use super::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos, BootstrapSettings};
 use super::bootstrap_quorum::BootstrapQuorum;
-use super::bootstrap_paxos::{BootstrapSettings, BootstrapPaxos, ABSENT_SERVERS_WAIT_MS};
+use super::discovery::SeedDiscovery;
 use super::join_decision::{JoinEvidence, SearchStep, next_step};
 use crate::prng::Prng;
 use crate::replica::action::BootstrappedCluster;
@@ -17,8 +19,8 @@ use crate::replica::config::BootstrapPolicy;
 use crate::replica::seeds::ResolvedSeeds;
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{
-    AcceptorState, ClusterId, Configuration, RestoredState, ClusterMember, JoinedState, NodeId, RestoredCopy,
-    ServerDescription, LifecycleState, DiscoveryReply, DiscoveryRequest,
+    AcceptorState, ClusterId, ClusterMember, Configuration, DiscoveryReply, DiscoveryRequest,
+    JoinedState, LifecycleState, NodeId, RestoredCopy, RestoredState, ServerDescription,
 };
 
 const RANDOM_SEEDS: u64 = 120;
@@ -38,7 +40,8 @@ struct SimulatedJoiner {
     incarnation: u32,
     search: Option<Box<(Option<ClusterWaitReason>, BootstrapPaxos, SeedDiscovery)>>,
     cluster_choice: Option<BootstrappedCluster>,
-    /// The server's side of a network partition. Only servers with the same number reach each other.
+    /// The server's side of a network partition. Only servers with the same number reach each
+    /// other.
     partition: u64,
 }
 
@@ -105,7 +108,8 @@ impl BootstrapRun {
         run
     }
 
-    /// Gives restored data to the first server and to some others. The data has one of two states, chosen at random.
+    /// Gives restored data to the first server and to some others. The data has one of two states,
+    /// chosen at random.
     fn restored(mut self) -> BootstrapRun {
         for (at, server) in self.servers.iter_mut().enumerate() {
             if at == 0 || self.prng.below(3) > 0 {
@@ -117,7 +121,8 @@ impl BootstrapRun {
     }
 
     fn schedule(&mut self, max_delay_ms: u64, event: BootstrapEvent) {
-        self.events.insert((self.now_ms + self.prng.below(max_delay_ms), self.prng.next_u64()), event);
+        self.events
+            .insert((self.now_ms + self.prng.below(max_delay_ms), self.prng.next_u64()), event);
     }
 
     fn send(&mut self, event: BootstrapEvent) {
@@ -126,13 +131,17 @@ impl BootstrapRun {
     }
 
     fn reaches(&mut self, from: usize, to: usize) -> bool {
-        let is_open = self.servers[from].partition == self.servers[to].partition && self.prng.below(16) > 0;
+        let is_open =
+            self.servers[from].partition == self.servers[to].partition && self.prng.below(16) > 0;
         is_open || self.now_ms >= FAULTS_MS
     }
 
-    /// Runs until all servers have a cluster. Returns the clusters that have a majority of their voters.
+    /// Runs until all servers have a cluster. Returns the clusters that have a majority of their
+    /// voters.
     fn run(&mut self) -> BTreeSet<ClusterId> {
-        while self.servers.iter().any(|server| server.cluster_choice.is_none()) && self.now_ms < END_MS {
+        while self.servers.iter().any(|server| server.cluster_choice.is_none())
+            && self.now_ms < END_MS
+        {
             let ((at_ms, _), event) =
                 self.events.pop_first().expect("a server that searches ticks");
             self.now_ms = at_ms;
@@ -142,32 +151,50 @@ impl BootstrapRun {
     }
 
     fn viable(&self) -> BTreeSet<ClusterId> {
-        let found = || self.servers.iter().filter_map(|server| Some((server.own.id, server.cluster_choice.as_ref()?)));
+        let found = || {
+            self.servers
+                .iter()
+                .filter_map(|server| Some((server.own.id, server.cluster_choice.as_ref()?)))
+        };
         let mut viable = BTreeSet::new();
         for (_, BootstrappedCluster { cluster, initial_configuration: first, .. }) in found() {
             let Some(first) = first else { continue };
             let members = Vec::from_iter(found().filter(|(_, choice)| choice.cluster == *cluster));
-            assert!(members.iter().all(|(_, choice)| choice.initial_configuration.as_ref().is_none_or(|configuration| configuration == first)));
+            assert!(members.iter().all(|(_, choice)| {
+                choice
+                    .initial_configuration
+                    .as_ref()
+                    .is_none_or(|configuration| configuration == first)
+            }));
             let voters = members.iter().filter(|(node, _)| first.contains(*node)).count();
             viable.extend((voters > first.voters.len() / 2).then_some(*cluster));
         }
         viable
     }
 
-    /// Asserts that all servers enter the same cluster, and that its initial members begin with the same state.
+    /// Asserts that all servers enter the same cluster, and that its initial members begin with the
+    /// same state.
     fn assert_agrees(mut self, seed: u64) {
         let viable = self.run();
-        let waiting = self.servers.iter().map(|server| server.search.as_ref().map(|search| &search.0));
-        let clusters =
-            Vec::from_iter(self.servers.iter().map(|server| server.cluster_choice.as_ref().map(|choice| choice.cluster)));
+        let waiting =
+            self.servers.iter().map(|server| server.search.as_ref().map(|search| &search.0));
+        let clusters = Vec::from_iter(
+            self.servers
+                .iter()
+                .map(|server| server.cluster_choice.as_ref().map(|choice| choice.cluster)),
+        );
         let agree = clusters.iter().all(|cluster| cluster.as_ref() == viable.first());
         assert!(
             viable.len() == 1 && agree,
             "seed {seed}: {clusters:?} {:?}",
             Vec::from_iter(waiting)
         );
-        let holders =
-            self.servers.iter().filter(|server| server.cluster_choice.as_ref().is_some_and(|choice| choice.initial_configuration.is_some()));
+        let holders = self.servers.iter().filter(|server| {
+            server
+                .cluster_choice
+                .as_ref()
+                .is_some_and(|choice| choice.initial_configuration.is_some())
+        });
         let states = BTreeSet::from_iter(holders.map(|server| server.copy.map(|copy| copy.hash)));
         assert_eq!(states.len(), 1, "seed {seed}: the founders begin with different states");
     }
@@ -185,12 +212,18 @@ impl BootstrapRun {
             }
             BootstrapEvent::Request(from, to, bytes) => {
                 let requester = DiscoveryRequest::from_bytes(&bytes).expect("it is a question");
-                let answer = self.reaches(from.0, to).then(|| self.answer(to, &requester)).flatten();
-                self.send(BootstrapEvent::Response(from, to, answer.map(DiscoveryReply::into_bytes)));
+                let answer =
+                    self.reaches(from.0, to).then(|| self.answer(to, &requester)).flatten();
+                self.send(BootstrapEvent::Response(
+                    from,
+                    to,
+                    answer.map(DiscoveryReply::into_bytes),
+                ));
             }
             BootstrapEvent::Response(process, from, bytes) => {
                 let bytes = bytes.filter(|_| self.reaches(from, process.0));
-                let answer = bytes.map(|encoded| DiscoveryReply::from_bytes(&encoded).expect("it is an answer"));
+                let answer = bytes
+                    .map(|encoded| DiscoveryReply::from_bytes(&encoded).expect("it is an answer"));
                 if let Some((_, paxos, discovery)) = self.search(process) {
                     paxos.handle_response(&from.to_string(), answer.as_ref(), discovery);
                     discovery.record_response(&from.to_string(), answer, now_ms);
@@ -250,7 +283,9 @@ impl BootstrapRun {
         // Once faults have ended, simulate the leader's dial of each voter in its configuration.
         let node = self.servers[at].own.id;
         let mut choices = self.servers.iter().filter_map(|server| server.cluster_choice.as_ref());
-        let named = choices.find(|choice| choice.initial_configuration.as_ref().is_some_and(|first| first.contains(node)));
+        let named = choices.find(|choice| {
+            choice.initial_configuration.as_ref().is_some_and(|first| first.contains(node))
+        });
         let named = named.map(|choice| choice.cluster).filter(|_| now_ms >= FAULTS_MS);
 
         let Some((waiting, paxos, discovery)) = self.search(process) else { return };
@@ -261,7 +296,11 @@ impl BootstrapRun {
         }
 
         for (to, bytes) in paxos.due_requests(discovery, &BTreeMap::new(), now_ms) {
-            self.send(BootstrapEvent::Request(process, to.parse().expect("it is an address"), bytes));
+            self.send(BootstrapEvent::Request(
+                process,
+                to.parse().expect("it is an address"),
+                bytes,
+            ));
         }
         self.schedule(TICK_MS, BootstrapEvent::Tick(process));
 
@@ -277,14 +316,16 @@ impl BootstrapRun {
     }
 
     fn store(&mut self, process @ (at, _): JoinerProcess, acceptor: AcceptorState) {
-        // Randomly timed faults would rarely hit the short window in which only some servers have accepted an entry, so inject one here.
+        // Randomly timed faults would rarely hit the short window in which only some servers have
+        // accepted an entry, so inject one here.
         if acceptor.accepted == acceptor.promised && self.prng.below(2) == 0 {
             self.isolate(at);
         }
         self.schedule(self.disk_ms, BootstrapEvent::Stored(process, acceptor));
     }
 
-    /// With probability 1/2, partitions the server `at` from the rest and crashes some of the others, so that they remember its ballot only from their disks.
+    /// With probability 1/2, partitions the server `at` from the rest and crashes some of the
+    /// others, so that they remember its ballot only from their disks.
     fn isolate(&mut self, at: usize) {
         if self.now_ms < FAULTS_MS && self.prng.below(2) == 0 {
             for other in 0..self.servers.len() {
@@ -301,9 +342,14 @@ impl BootstrapRun {
         let server = &self.servers[at];
         if let Some(found) = &server.cluster_choice {
             let restored = self.servers.iter().filter(|other| other.copy.is_some());
-            let holders =
-                restored.filter_map(|other| other.cluster_choice.as_ref().filter(|choice| choice.initial_configuration.is_some()));
-            // In a real cluster, the leader replicates the restored state to all members. So all of them report the backup's hash.
+            let holders = restored.filter_map(|other| {
+                other
+                    .cluster_choice
+                    .as_ref()
+                    .filter(|choice| choice.initial_configuration.is_some())
+            });
+            // In a real cluster, the leader replicates the restored state to all members. So all of
+            // them report the backup's hash.
             let origin = holders
                 .filter(|choice| choice.cluster == found.cluster)
                 .map(|_| ORIGIN)
@@ -349,7 +395,8 @@ impl BootstrapRun {
         &mut self,
         (at, incarnation): JoinerProcess,
     ) -> Option<&mut (Option<ClusterWaitReason>, BootstrapPaxos, SeedDiscovery)> {
-        let server = Some(&mut self.servers[at]).filter(|server| server.incarnation == incarnation)?;
+        let server =
+            Some(&mut self.servers[at]).filter(|server| server.incarnation == incarnation)?;
         server.search.as_deref_mut()
     }
 }
@@ -359,10 +406,16 @@ fn listed(seed: u64) -> BootstrapRun {
     BootstrapRun::new(seed, BootstrapPolicy::Majority(count), count, count)
 }
 
-/// Returns a run that expects three servers, with up to two additional servers and at least two seeds.
+/// Returns a run that expects three servers, with up to two additional servers and at least two
+/// seeds.
 fn expected(seed: u64) -> BootstrapRun {
     let count = 3 + seed as usize % 3;
-    BootstrapRun::new(seed, BootstrapPolicy::Together(3), count, 2 + seed as usize / 3 % (count - 1))
+    BootstrapRun::new(
+        seed,
+        BootstrapPolicy::Together(3),
+        count,
+        2 + seed as usize / 3 % (count - 1),
+    )
 }
 
 pub fn listed_servers_bootstrap_one_cluster() {
@@ -375,7 +428,8 @@ pub fn expected_and_spare_servers_bootstrap_one_cluster() {
 
 pub fn restored_and_empty_servers_bootstrap_one_cluster_with_one_state() {
     for seed in 0..RANDOM_SEEDS {
-        // The first server is restored, and is a seed of all. A majority of empty servers that never reaches it could legitimately bootstrap an empty cluster, so rule that case out.
+        // The first server is restored, and is a seed of all. A majority of empty servers that
+        // never reaches it could legitimately bootstrap an empty cluster, so rule that case out.
         let mut run = if seed % 2 == 0 { listed(seed / 2) } else { expected(seed / 2) }.restored();
         let empty = run.servers.iter().filter(|server| server.copy.is_none()).count();
         if empty > run.servers.len() / 2 {
@@ -387,9 +441,14 @@ pub fn restored_and_empty_servers_bootstrap_one_cluster_with_one_state() {
 
 pub fn three_initial_members_that_lose_their_disks_never_create_two_viable_clusters() {
     for seed in 0..RANDOM_SEEDS {
-        let bootstrap = if seed % 2 == 0 { BootstrapPolicy::Majority(3) } else { BootstrapPolicy::Together(3) };
-        let mut run = BootstrapRun { loses_disks: true, ..BootstrapRun::new(seed, bootstrap, 3, 3) };
+        let bootstrap =
+            if seed % 2 == 0 { BootstrapPolicy::Majority(3) } else { BootstrapPolicy::Together(3) };
+        let mut run =
+            BootstrapRun { loses_disks: true, ..BootstrapRun::new(seed, bootstrap, 3, 3) };
         assert!(run.run().len() <= 1, "seed {seed}");
-        assert!(run.servers.iter().any(|server| server.cluster_choice.is_some()), "seed {seed}: no entry is chosen");
+        assert!(
+            run.servers.iter().any(|server| server.cluster_choice.is_some()),
+            "seed {seed}: no entry is chosen"
+        );
     }
 }

@@ -1,11 +1,14 @@
-//! Hashes a restored store, so that the initial members of a restored cluster can check whether they have the same state.
+//! Hashes a restored store, so that the initial members of a restored cluster can check whether
+//! they have the same state.
 
 use crate::store::{ReaderKind, StateHash, Store, StoreView};
 use crate::types::RestoredState;
 
-/// The number of bytes hashed in one step. The server has no clients yet, but must respond to the other initial members between steps.
+/// The number of bytes hashed in one step. The server has no clients yet, but must respond to the
+/// other initial members between steps.
 const STEP_BYTES: usize = 8 << 20;
-/// The number of pages read in one step. A page is also limited to about a thousand keys, so a step needs several pages if keys are small.
+/// The number of pages read in one step. A page is also limited to about a thousand keys, so a step
+/// needs several pages if keys are small.
 const STEP_PAGES: usize = 32;
 
 /// Computes, in steps, a hash of everything that a snapshot of the store would contain.
@@ -17,11 +20,17 @@ pub(in crate::replica::lifecycle::membership) struct RestoredStoreHasher {
 
 impl RestoredStoreHasher {
     pub(in crate::replica::lifecycle::membership) fn new(store: &mut Store) -> RestoredStoreHasher {
-        RestoredStoreHasher { view: store.open_snapshot(ReaderKind::Snapshot), hash: StateHash(store.revision().0) }
+        RestoredStoreHasher {
+            view: store.open_snapshot(ReaderKind::Snapshot),
+            hash: StateHash(store.revision().0),
+        }
     }
 
     /// Hashes the next part of the store. Returns the result once the whole store is hashed.
-    pub(in crate::replica::lifecycle::membership) fn step(&mut self, store: &mut Store) -> Option<RestoredState> {
+    pub(in crate::replica::lifecycle::membership) fn step(
+        &mut self,
+        store: &mut Store,
+    ) -> Option<RestoredState> {
         for _ in 0..STEP_PAGES {
             let page = store
                 .next_page(&mut self.view, STEP_BYTES / STEP_PAGES)

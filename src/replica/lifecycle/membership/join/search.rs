@@ -1,22 +1,26 @@
-//! Drives a server's search for a cluster: gathers the inputs of the [join decision](super::join_decision), and executes its steps.
+//! Drives a server's search for a cluster: gathers the inputs of the [join
+//! decision](super::join_decision), and executes its steps.
 
-use super::restore_hash::RestoredStoreHasher;
-use super::discovery::SeedDiscovery;
+use super::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos, BootstrapSettings};
 use super::bootstrap_quorum::BootstrapQuorum;
-use super::bootstrap_paxos::{BootstrapSettings, BootstrapPaxos, ABSENT_SERVERS_WAIT_MS};
+use super::discovery::SeedDiscovery;
 use super::join_decision::{JoinEvidence, SearchStep, next_step};
 use super::join_filter::JoinFilter;
-use crate::replica::lifecycle::membership::warnings::{WARNING_DELAY_MS, PeriodicWarning};
-use crate::replica::lifecycle::membership::context::{MembershipEffect, MembershipContext};
+use super::restore_hash::RestoredStoreHasher;
 use crate::gossip::GossipState;
 use crate::prng::Prng;
 use crate::raft::Raft;
-use crate::replica::action::{ReplicaAction, BootstrappedCluster};
+use crate::replica::action::{BootstrappedCluster, ReplicaAction};
 use crate::replica::config::{BootstrapPolicy, ReplicaConfig};
+use crate::replica::lifecycle::membership::context::{MembershipContext, MembershipEffect};
+use crate::replica::lifecycle::membership::warnings::{PeriodicWarning, WARNING_DELAY_MS};
 use crate::replica::log::LogRequest;
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::store::Store;
-use crate::types::{AcceptorState, ClusterId, RestoredCopy, MemberEntry, ServerDescription, DiscoveryReply, DiscoveryRequest};
+use crate::types::{
+    AcceptorState, ClusterId, DiscoveryReply, DiscoveryRequest, MemberEntry, RestoredCopy,
+    ServerDescription,
+};
 
 /// The state of a server without a cluster.
 #[derive(Debug)]
@@ -24,7 +28,8 @@ pub(in crate::replica::lifecycle::membership) struct ClusterSearch {
     since_ms: u64,
     /// A cluster that has dialed this server by its node id, and so has it in its configuration.
     pub(in crate::replica::lifecycle::membership) dialed_by: Option<ClusterId>,
-    /// This server is restored, and has not found a majority for the bootstrap within the usual wait.
+    /// This server is restored, and has not found a majority for the bootstrap within the usual
+    /// wait.
     pub(in crate::replica::lifecycle::membership) lacks_restore_quorum: bool,
     pub(in crate::replica::lifecycle::membership) paxos: BootstrapPaxos,
     hasher: Option<RestoredStoreHasher>,
@@ -39,19 +44,31 @@ impl ClusterSearch {
         now_ms: u64,
     ) -> ClusterSearch {
         let paxos = BootstrapPaxos::new(bootstrap_settings(own, config, raft), acceptor.clone());
-        ClusterSearch { since_ms: now_ms, dialed_by: None, lacks_restore_quorum: false, paxos, hasher: None }
+        ClusterSearch {
+            since_ms: now_ms,
+            dialed_by: None,
+            lacks_restore_quorum: false,
+            paxos,
+            hasher: None,
+        }
     }
 
     /// Hashes the next part of the restored data, if there is any.
-    pub(in crate::replica::lifecycle::membership) fn hash_copy(&mut self, store: &mut Store, config: &ReplicaConfig) {
+    pub(in crate::replica::lifecycle::membership) fn hash_copy(
+        &mut self,
+        store: &mut Store,
+        config: &ReplicaConfig,
+    ) {
         if let Some(copy) = &mut self.paxos.settings.copy
             && copy.state.is_none()
-            && let Some(state) = self.hasher.get_or_insert_with(|| RestoredStoreHasher::new(store)).step(store)
+            && let Some(state) =
+                self.hasher.get_or_insert_with(|| RestoredStoreHasher::new(store)).step(store)
         {
             copy.state = Some(state);
             self.hasher = None;
 
-            // The store is loaded now, so its access control is known. That is early enough, because this server starts no ballot before the hash is complete.
+            // The store is loaded now, so its access control is known. That is early enough,
+            // because this server starts no ballot before the hash is complete.
             self.paxos.settings.admits_only_seeds =
                 store.auth().is_enabled() && !config.settings.membership.open_joins;
         }
@@ -61,7 +78,8 @@ impl ClusterSearch {
         self.hasher.is_some()
     }
 
-    /// Returns the response to a state request, and persists any Paxos promise or acceptance that results from the request.
+    /// Returns the response to a state request, and persists any Paxos promise or acceptance that
+    /// results from the request.
     pub(in crate::replica::lifecycle::membership) fn handle_request<R>(
         &mut self,
         request: &DiscoveryRequest,
@@ -75,7 +93,8 @@ impl ClusterSearch {
         reply
     }
 
-    /// Takes the next step of the search, and sends the state requests that are due. Returns the cluster to enter once it is known.
+    /// Takes the next step of the search, and sends the state requests that are due. Returns the
+    /// cluster to enter once it is known.
     pub(in crate::replica::lifecycle::membership) fn advance<R>(
         &mut self,
         discovery: &mut SeedDiscovery,
@@ -110,7 +129,8 @@ impl ClusterSearch {
         self.lacks_restore_quorum = matches!(reason, ClusterWaitReason::RestoredMinority { .. })
             && cx.now_ms >= self.since_ms + wait_ms;
 
-        // Clients may call as soon as the port is open. Queue their requests, because this server will probably bootstrap once it has finished listening.
+        // Clients may call as soon as the port is open. Queue their requests, because this server
+        // will probably bootstrap once it has finished listening.
         if reason == ClusterWaitReason::Listening {
             cx.effects.push(MembershipEffect::HoldRequests);
         }
@@ -126,7 +146,9 @@ impl ClusterSearch {
             ClusterWaitReason::BallotPending => wait_ms + WARNING_DELAY_MS,
             _ => WARNING_DELAY_MS,
         };
-        cx.output.extend(wait_warning.update(reason, warning_delay_ms, cx.now_ms).map(ReplicaAction::Event));
+        cx.output.extend(
+            wait_warning.update(reason, warning_delay_ms, cx.now_ms).map(ReplicaAction::Event),
+        );
     }
 
     fn evidence<R>(
@@ -142,7 +164,8 @@ impl ClusterSearch {
             .gossip
             .members()
             .filter(|server| server.state == GossipState::Alive && server.cluster.is_none());
-        // Without seeds, accept an invitation only from a member that has a leader. This server could never detect that a leaderless cluster is lost, and would wait for it forever.
+        // Without seeds, accept an invitation only from a member that has a leader. This server
+        // could never detect that a leaderless cluster is lost, and would wait for it forever.
         let inviter =
             join_filter.inviter().filter(|inviter| inviter.has_leader() || discovery.has_seeds());
 
@@ -162,7 +185,9 @@ impl ClusterSearch {
 
 /// Persists the Paxos acceptor state.
 ///
-/// Once this server accepts an entry, other servers may choose it without this server learning of that. So in a migration, the guard file is written first: etcd must no longer start on this directory and help to thaw the cluster that the entry replaces.
+/// Once this server accepts an entry, other servers may choose it without this server learning of
+/// that. So in a migration, the guard file is written first: etcd must no longer start on this
+/// directory and help to thaw the cluster that the entry replaces.
 fn store_ballot<R>(acceptor: AcceptorState, cx: &mut MembershipContext<'_, R>) {
     if acceptor.entry.is_some() && cx.config.start.restored.iter().any(|copy| copy.etcd_id != 0) {
         cx.output.push(ReplicaAction::WriteEtcdGuard);
@@ -171,10 +196,17 @@ fn store_ballot<R>(acceptor: AcceptorState, cx: &mut MembershipContext<'_, R>) {
 }
 
 /// Derives the settings with which the server `own` takes part in a bootstrap.
-fn bootstrap_settings(own: &ServerDescription, config: &ReplicaConfig, raft: &Raft) -> BootstrapSettings {
+fn bootstrap_settings(
+    own: &ServerDescription,
+    config: &ReplicaConfig,
+    raft: &Raft,
+) -> BootstrapSettings {
     let mut prng = Prng::new(config.fresh_cluster.0);
     let restored = config.start.restored.clone().unwrap_or_default();
-    let reserve = |member_entry: &MemberEntry| MemberEntry { id: prng.next_u64().max(1), ..member_entry.clone() };
+    let reserve = |member_entry: &MemberEntry| MemberEntry {
+        id: prng.next_u64().max(1),
+        ..member_entry.clone()
+    };
     let (restore_quorum, reservations) = match (restored.listed, config.bootstrap()) {
         _ if restored.is_forced => (BootstrapQuorum::Responding, Vec::new()),
         (0, BootstrapPolicy::Together(count)) => (BootstrapQuorum::Expected(count), Vec::new()),
@@ -189,11 +221,20 @@ fn bootstrap_settings(own: &ServerDescription, config: &ReplicaConfig, raft: &Ra
         ),
     };
 
-    let names = reservations.iter().map(|member_entry| &member_entry.name).chain([&own.name]).cloned().collect();
+    let names = reservations
+        .iter()
+        .map(|member_entry| &member_entry.name)
+        .chain([&own.name])
+        .cloned()
+        .collect();
     let copy = RestoredCopy {
         origin: restored.origin,
         state: None,
-        member_names: if matches!(restore_quorum, BootstrapQuorum::Listed(_)) { names } else { Vec::new() },
+        member_names: if matches!(restore_quorum, BootstrapQuorum::Listed(_)) {
+            names
+        } else {
+            Vec::new()
+        },
         etcd_id: (restored.etcd_id != 0).then_some(restored.etcd_id),
         member_entry: raft.configuration().member_list.entry_of(own.id).cloned().map(Box::new),
     };
@@ -206,7 +247,8 @@ fn bootstrap_settings(own: &ServerDescription, config: &ReplicaConfig, raft: &Ra
         admits_only_seeds: false,
         restore_quorum: config.start.restored.is_some().then_some(restore_quorum),
         reservations,
-        // Restored data already has a cluster id on disk, which no other server has seen. Propose that id.
+        // Restored data already has a cluster id on disk, which no other server has seen. Propose
+        // that id.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
         wait_ms: ABSENT_SERVERS_WAIT_MS + restored.load_ms(),
         seed: prng.next_u64(),

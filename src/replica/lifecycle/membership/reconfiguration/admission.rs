@@ -1,44 +1,69 @@
-//! Decides whether a membership change is allowed. All rules for such changes are in this file, whether the request comes from a server, an operator, etcd's member API or the leader itself.
+//! Decides whether a membership change is allowed. All rules for such changes are in this file,
+//! whether the request comes from a server, an operator, etcd's member API or the leader itself.
 //!
 //! # Joining
 //!
-//! - A new server has no data, so a quorum that counted it could stall. It therefore joins as a learner.
-//! - An older release could not apply the log. A server joins only if it supports the store format that the members use, or are about to use.
-//! - A removed server may still run, and a supervisor may restart it with an empty directory. The leader therefore rejects a removed node id, and a peer URL that `MemberRemove` has barred.
-//! - Two servers may be given the same name by accident. The second cannot join while the first may be alive.
-//! - A member receives all keys. So with access control and without TLS, only an [expected](super::expected_servers) server joins.
-//! - If `MemberAdd` or the bootstrap has reserved a member id for a server, the server takes that id when it joins.
-//! - If a seed's host name does not resolve, the leader keeps dead non-voters, because that seed may be one of them, which would make it a [standby](super::standby). A full cluster removes one such non-voter to admit a new server.
+//! - A new server has no data, so a quorum that counted it could stall. It therefore joins as a
+//!   learner.
+//! - An older release could not apply the log. A server joins only if it supports the store format
+//!   that the members use, or are about to use.
+//! - A removed server may still run, and a supervisor may restart it with an empty directory. The
+//!   leader therefore rejects a removed node id, and a peer URL that `MemberRemove` has barred.
+//! - Two servers may be given the same name by accident. The second cannot join while the first may
+//!   be alive.
+//! - A member receives all keys. So with access control and without TLS, only an
+//!   [expected](super::expected_servers) server joins.
+//! - If `MemberAdd` or the bootstrap has reserved a member id for a server, the server takes that
+//!   id when it joins.
+//! - If a seed's host name does not resolve, the leader keeps dead non-voters, because that seed
+//!   may be one of them, which would make it a [standby](super::standby). A full cluster removes
+//!   one such non-voter to admit a new server.
 //!
 //! # Voting
 //!
-//! - If a voter is dead when a learner has caught up, the learner takes its vote. The dead voter becomes a learner: it keeps its data, and votes again if it returns.
-//! - If no voter is dead, the learner becomes an additional voter, which may enlarge the quorum. The promotion waits while a voter is failing, because the learner may have been started to replace that voter. It also waits if the quorum would depend on the learner.
-//! - A new leader may not have heard from a server with the setting `non-voter`, and could promote it. So the member entry of such a server is marked as a learner that waits for `MemberPromote`, and that call is rejected while the server has the setting.
+//! - If a voter is dead when a learner has caught up, the learner takes its vote. The dead voter
+//!   becomes a learner: it keeps its data, and votes again if it returns.
+//! - If no voter is dead, the learner becomes an additional voter, which may enlarge the quorum.
+//!   The promotion waits while a voter is failing, because the learner may have been started to
+//!   replace that voter. It also waits if the quorum would depend on the learner.
+//! - A new leader may not have heard from a server with the setting `non-voter`, and could promote
+//!   it. So the member entry of such a server is marked as a learner that waits for
+//!   `MemberPromote`, and that call is rejected while the server has the setting.
 //! - A voter that restarts with `non-voter` is demoted under the same conditions as a removal.
 //!
 //! # Replacing
 //!
-//! - A server with a member's name and a new node id has lost its disk. Once it has caught up and the old member is not alive, it replaces that member in one joint change.
-//! - A server that the dead-member timeout has removed rejoins automatically. If a member has its name by then, that member is its replacement, so the server is rejected.
-//! - A server with corrupt data asks to become a learner under a new id. It waits while another member heals.
-//! - A corrupt copy of a data directory could replace the original member in that way. So with `confirm-moves`, the cluster or the server's own files must list the server's address. A removed member may heal unless its files list a different address.
+//! - A server with a member's name and a new node id has lost its disk. Once it has caught up and
+//!   the old member is not alive, it replaces that member in one joint change.
+//! - A server that the dead-member timeout has removed rejoins automatically. If a member has its
+//!   name by then, that member is its replacement, so the server is rejected.
+//! - A server with corrupt data asks to become a learner under a new id. It waits while another
+//!   member heals.
+//! - A corrupt copy of a data directory could replace the original member in that way. So with
+//!   `confirm-moves`, the cluster or the server's own files must list the server's address. A
+//!   removed member may heal unless its files list a different address.
 //!
 //! # Leaving
 //!
-//! - A live voter is removed only at its own request, or by `MemberRemove`. A dead voter is removed at an operator's request, or after `dead-server-timeout-ms`.
-//! - A removal needs a majority of the old voters and of the new voters. If either were unhealthy, the cluster would stall in the joint configuration, so the removal waits.
-//! - Removals of dead voters could shrink a cluster until it survives no failure, so `min-voters` must remain. If a voter asks to leave at that limit, a live learner takes its vote. A forced removal and `MemberRemove` ignore the limit.
-//! - If only two voters would remain after one leaves, a dead learner gets the third vote. Three voters need no larger quorum than two, and that member can help to elect a leader as soon as it returns.
+//! - A live voter is removed only at its own request, or by `MemberRemove`. A dead voter is removed
+//!   at an operator's request, or after `dead-server-timeout-ms`.
+//! - A removal needs a majority of the old voters and of the new voters. If either were unhealthy,
+//!   the cluster would stall in the joint configuration, so the removal waits.
+//! - Removals of dead voters could shrink a cluster until it survives no failure, so `min-voters`
+//!   must remain. If a voter asks to leave at that limit, a live learner takes its vote. A forced
+//!   removal and `MemberRemove` ignore the limit.
+//! - If only two voters would remain after one leaves, a dead learner gets the third vote. Three
+//!   voters need no larger quorum than two, and that member can help to elect a leader as soon as
+//!   it returns.
 
 use thiserror::Error;
 
-use super::view::{JoinGate, HEALING_SILENCE_MS, MembershipView};
+use super::view::{HEALING_SILENCE_MS, JoinGate, MembershipView};
 use crate::replica::action::ReplicaEvent;
 use crate::replica::config::MAX_MEMBERS;
 use crate::types::{
-    MemberChangeKind, MemberChangeError, Configuration, StoreFormat, HealDecision, HealRequest, ClusterMember,
-    MemberChange, NodeId, PeerInfo, MemberEntry, are_valid_urls, urls_overlap,
+    ClusterMember, Configuration, HealDecision, HealRequest, MemberChange, MemberChangeError,
+    MemberChangeKind, MemberEntry, NodeId, PeerInfo, StoreFormat, are_valid_urls, urls_overlap,
 };
 
 /// A request for one membership change.
@@ -46,14 +71,17 @@ use crate::types::{
 pub(crate) enum MembershipRequest<'a> {
     /// Adds a live server, which gossips with this cluster's id, as a learner.
     Join(NodeId, ClusterMember),
-    /// Adds a server with corrupt data as a learner. The number is the disk space, in bytes, that its new copy of the data needs.
+    /// Adds a server with corrupt data as a learner. The number is the disk space, in bytes, that
+    /// its new copy of the data needs.
     Heal(&'a HealRequest, u64),
     /// Makes a learner a voter.
     Promote(NodeId),
-    /// Turns a dead voter into a learner, or marks a member with the setting `non-voter` as a permanent learner.
+    /// Turns a dead voter into a learner, or marks a member with the setting `non-voter` as a
+    /// permanent learner.
     Demote(NodeId),
     Remove(NodeId, RemovalCause),
-    /// A request through etcd's member API that the configuration does not [reflect yet](Configuration::reflects_change).
+    /// A request through etcd's member API that the configuration does not [reflect
+    /// yet](Configuration::reflects_change).
     EtcdApi(&'a MemberChange),
 }
 
@@ -61,9 +89,7 @@ pub(crate) enum MembershipRequest<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RemovalCause {
     /// The member has asked to leave, or an operator has asked to remove a dead member.
-    Requested {
-        is_forced: bool,
-    },
+    Requested { is_forced: bool },
     /// The member has been dead for `dead-server-timeout-ms`.
     Dead,
     /// This learner was to replace a member with the same name, and that member has returned.
@@ -72,14 +98,16 @@ pub(crate) enum RemovalCause {
     RemovedByApi,
 }
 
-/// A membership change that the leader should propose: the new configuration, and a reason for the log.
+/// A membership change that the leader should propose: the new configuration, and a reason for the
+/// log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MembershipProposal {
     pub(crate) target: Configuration,
     pub(crate) reason: String,
 }
 
-/// The reason why a membership change is not allowed now. A server that asks to heal receives the message, and logs it.
+/// The reason why a membership change is not allowed now. A server that asks to heal receives the
+/// message, and logs it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum MembershipRejection {
     #[error("this member was removed from the cluster")]
@@ -166,9 +194,11 @@ pub enum LeaveError {
 }
 
 impl MembershipRejection {
-    /// Converts this rejection into the response to a heal request. Unless the rejection is final, the server keeps retrying.
+    /// Converts this rejection into the response to a heal request. Unless the rejection is final,
+    /// the server keeps retrying.
     pub(crate) fn to_heal_answer(&self) -> (HealDecision, String) {
-        let is_final = matches!(self, Self::RemovedByApi | Self::NoSpace { .. } | Self::FormatTooOld { .. });
+        let is_final =
+            matches!(self, Self::RemovedByApi | Self::NoSpace { .. } | Self::FormatTooOld { .. });
         (if is_final { HealDecision::Rejected } else { HealDecision::Pending }, self.to_string())
     }
 
@@ -194,10 +224,13 @@ impl MembershipRejection {
         }
     }
 
-    /// Returns the event that the leader logs when a server cannot join or be promoted, or `None` if the rejection needs no action from an operator.
+    /// Returns the event that the leader logs when a server cannot join or be promoted, or `None`
+    /// if the rejection needs no action from an operator.
     pub(super) fn to_event(&self, id: NodeId, name: String) -> Option<ReplicaEvent> {
         match *self {
-            Self::FormatTooOld { known, required } => Some(ReplicaEvent::TooOld { name, known, required }),
+            Self::FormatTooOld { known, required } => {
+                Some(ReplicaEvent::TooOld { name, known, required })
+            }
             Self::NameTaken(_) => Some(ReplicaEvent::NameTaken { name, id }),
             Self::VoterLagging(ref voter) => {
                 Some(ReplicaEvent::PromotionBlocked { name, voter: voter.clone() })
@@ -214,7 +247,10 @@ impl MembershipRejection {
 type MembershipDecision = Result<MembershipProposal, MembershipRejection>;
 
 /// Checks a request against the membership rules, and returns the change that fulfils it.
-pub(crate) fn admit(view: &MembershipView<'_>, request: &MembershipRequest<'_>) -> MembershipDecision {
+pub(crate) fn admit(
+    view: &MembershipView<'_>,
+    request: &MembershipRequest<'_>,
+) -> MembershipDecision {
     let mut change = match *request {
         MembershipRequest::Join(id, ref member) => join(view, id, member),
         MembershipRequest::Heal(request, copy_bytes) => heal(view, request, copy_bytes),
@@ -224,8 +260,11 @@ pub(crate) fn admit(view: &MembershipView<'_>, request: &MembershipRequest<'_>) 
         MembershipRequest::EtcdApi(change) => apply_api_change(view, change),
     }?;
 
-    // Reservations count towards the member limit. A cluster created by an earlier release may already exceed the limit with its reservations, so its current size is allowed too.
-    let size = |configuration: &Configuration| configuration.members.len() + configuration.member_list.reservations().count();
+    // Reservations count towards the member limit. A cluster created by an earlier release may
+    // already exceed the limit with its reservations, so its current size is allowed too.
+    let size = |configuration: &Configuration| {
+        configuration.members.len() + configuration.member_list.reservations().count()
+    };
     let limit = MAX_MEMBERS.max(size(view.configuration));
     let fits =
         |target: &Configuration| size(target) <= limit && target.members.len() <= MAX_MEMBERS;
@@ -247,11 +286,14 @@ pub(crate) fn admit(view: &MembershipView<'_>, request: &MembershipRequest<'_>) 
 
 /// Asserts the rules that hold for every admitted change.
 ///
-/// Callers also check changes that they do not propose: on a follower, in a joint configuration, or for a server that has joined already. So these assertions only compare `target` with the current configuration, and assume nothing about that configuration.
+/// Callers also check changes that they do not propose: on a follower, in a joint configuration, or
+/// for a server that has joined already. So these assertions only compare `target` with the current
+/// configuration, and assume nothing about that configuration.
 fn assert_safe(view: &MembershipView<'_>, target: &Configuration) {
     let current = view.configuration;
 
-    // A leader never removes or demotes itself. It transfers leadership first, and the next leader makes the change.
+    // A leader never removes or demotes itself. It transfers leadership first, and the next leader
+    // makes the change.
     let keeps_vote = target.voters.contains(&view.local) || !current.voters.contains(&view.local);
     assert!(keeps_vote, "a server takes its own vote: {target:?}");
 
@@ -266,7 +308,8 @@ fn assert_safe(view: &MembershipView<'_>, target: &Configuration) {
 fn join(view: &MembershipView<'_>, id: NodeId, member: &ClusterMember) -> MembershipDecision {
     let latest_format = view.formats.get(&id).copied();
     let peer_info = view.peer_infos.get(&id);
-    let managed_urls = peer_info.filter(|info| info.is_managed).map_or(&[][..], |info| &info.peer_urls);
+    let managed_urls =
+        peer_info.filter(|info| info.is_managed).map_or(&[][..], |info| &info.peer_urls);
     let is_rejoining = peer_info.is_some_and(|info| info.is_rejoining);
     if is_rejoining && view.members_with_name(&member.name, id).next().is_some() {
         return Err(MembershipRejection::NameTaken(member.name.clone()));
@@ -288,7 +331,10 @@ fn join(view: &MembershipView<'_>, id: NodeId, member: &ClusterMember) -> Member
 fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> MembershipDecision {
     let free_mib = request.free_bytes >> 20;
     let needed_mib = copy_bytes.div_ceil(1 << 20);
-    if request.old_node.is_some_and(|old| view.configuration.member_list.removed_by_api.contains(&old)) {
+    if request
+        .old_node
+        .is_some_and(|old| view.configuration.member_list.removed_by_api.contains(&old))
+    {
         return Err(MembershipRejection::RemovedByApi);
     } else if free_mib < needed_mib {
         return Err(MembershipRejection::NoSpace { needed_mib, free_mib });
@@ -302,9 +348,11 @@ fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> Me
     let name = &request.name;
     let urls = [format!("http://{}", request.peer_addr)];
     let latest_format = StoreFormat(request.format.try_into().unwrap_or(u8::MAX));
-    let target = with_learner(view, NodeId(request.node), &request.member(), Some(latest_format), &urls)?;
+    let target =
+        with_learner(view, NodeId(request.node), &request.member(), Some(latest_format), &urls)?;
 
-    // Only one member heals at a time. A healing member is a learner with the name of another member.
+    // Only one member heals at a time. A healing member is a learner with the name of another
+    // member.
     let is_healing = |other: &NodeId| {
         view.name(*other) != name
             && view.silent_ms(*other) < HEALING_SILENCE_MS
@@ -313,30 +361,46 @@ fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> Me
     if let Some(other) = view.configuration.learners.iter().copied().find(is_healing) {
         return Err(MembershipRejection::OtherMemberHealing(view.name(other).to_owned()));
     }
-    Ok(MembershipProposal { target, reason: format!("{name} has damaged data and returns as a learner") })
+    Ok(MembershipProposal {
+        target,
+        reason: format!("{name} has damaged data and returns as a learner"),
+    })
 }
 
-/// Returns whether a server that asks to heal may be running on a copy of another server's data directory.
+/// Returns whether a server that asks to heal may be running on a copy of another server's data
+/// directory.
 fn may_be_copy(view: &MembershipView<'_>, request: &HealRequest) -> bool {
     if view.lists_addr(&request.peer_addr) {
         false
     } else if request.old_node.is_some_and(|old| view.configuration.contains(NodeId(old))) {
-        // The old member is still in the cluster, at another address. Trust the requester only if its own files list it at its current address: it is then the original, and a copy may have moved the member entry elsewhere.
+        // The old member is still in the cluster, at another address. Trust the requester only if
+        // its own files list it at its current address: it is then the original, and a copy may
+        // have moved the member entry elsewhere.
         !request.is_at_listed_addr
     } else {
-        // The old member is gone, and the cluster forgets the address of a member that the dead-member timeout removes. Such a server may heal, unless its files list another address or it would replace a member with its name.
-        request.is_at_other_addr || view.members_with_name(&request.name, NodeId(request.node)).next().is_some()
+        // The old member is gone, and the cluster forgets the address of a member that the
+        // dead-member timeout removes. Such a server may heal, unless its files list another
+        // address or it would replace a member with its name.
+        request.is_at_other_addr
+            || view.members_with_name(&request.name, NodeId(request.node)).next().is_some()
     }
 }
 
-/// Checks that a server may join, and so receive all keys. With access control, the leader must [expect](super::expected_servers) it.
-fn check_expected(view: &MembershipView<'_>, id: NodeId, server: &ClusterMember) -> Result<(), MembershipRejection> {
+/// Checks that a server may join, and so receive all keys. With access control, the leader must
+/// [expect](super::expected_servers) it.
+fn check_expected(
+    view: &MembershipView<'_>,
+    id: NodeId,
+    server: &ClusterMember,
+) -> Result<(), MembershipRejection> {
     if view.gate == JoinGate::Open || view.expects(id, server) {
         return Ok(());
     }
 
     let addrs_to_resolve = view.addrs_to_expect(id, server);
-    if view.gate == JoinGate::Undecided || addrs_to_resolve.iter().any(|addr| view.addresses.is_pending(addr)) {
+    if view.gate == JoinGate::Undecided
+        || addrs_to_resolve.iter().any(|addr| view.addresses.is_pending(addr))
+    {
         Err(MembershipRejection::PeerInfoPending)
     } else {
         Err(MembershipRejection::UnexpectedServer(server.peer_addr.clone()))
@@ -348,9 +412,11 @@ fn may_return(configuration: &Configuration, id: NodeId) -> bool {
     configuration.contains(id) || configuration.member_list.was_removed_for_timeout(id)
 }
 
-/// Returns the configuration with `id` as a new learner, which replaces any learners with the same name.
+/// Returns the configuration with `id` as a new learner, which replaces any learners with the same
+/// name.
 ///
-/// `latest_format` is the latest store format that the server supports. The server is rejected if `MemberRemove` has barred one of `urls`.
+/// `latest_format` is the latest store format that the server supports. The server is rejected if
+/// `MemberRemove` has barred one of `urls`.
 fn with_learner(
     view: &MembershipView<'_>,
     id: NodeId,
@@ -375,19 +441,31 @@ fn with_learner(
     }
 
     let mut target = view.configuration.clone();
-    let old_learners: Vec<NodeId> =
-        view.members_with_name(&member.name, id).filter(|id| target.learners.contains(id)).collect();
-    let awaiting_promotion =
-        old_learners.iter().filter_map(|old| target.member_list.entry_of(*old)).find(|entry| entry.is_learner);
+    let old_learners: Vec<NodeId> = view
+        .members_with_name(&member.name, id)
+        .filter(|id| target.learners.contains(id))
+        .collect();
+    let awaiting_promotion = old_learners
+        .iter()
+        .filter_map(|old| target.member_list.entry_of(*old))
+        .find(|entry| entry.is_learner);
 
-    // A healing member may still have its settings from before an `etcdctl member update`, so it inherits the updated member entry.
-    let mut member_entries = view.members_with_name(&member.name, id).filter_map(|old| target.member_list.entry_of(old));
-    let moved = member_entries.find(|entry| entry.overridden_addr().as_ref() == Some(&member.peer_addr));
-    let inherited = awaiting_promotion.or(moved).map(|member_entry| MemberEntry { id: id.0, node: id.0, ..member_entry.clone() });
+    // A healing member may still have its settings from before an `etcdctl member update`, so it
+    // inherits the updated member entry.
+    let mut member_entries =
+        view.members_with_name(&member.name, id).filter_map(|old| target.member_list.entry_of(old));
+    let moved =
+        member_entries.find(|entry| entry.overridden_addr().as_ref() == Some(&member.peer_addr));
+    let inherited = awaiting_promotion.or(moved).map(|member_entry| MemberEntry {
+        id: id.0,
+        node: id.0,
+        ..member_entry.clone()
+    });
 
     old_learners.into_iter().for_each(|old| target.remove(old));
     take_reservation(view, id, member, &mut target);
-    // Lift the bar on these URLs. `MemberAdd` may have lifted it only for another spelling of the same address.
+    // Lift the bar on these URLs. `MemberAdd` may have lifted it only for another spelling of the
+    // same address.
     target.member_list.unban(urls);
     if target.member_list.entry_of(id).is_none() {
         target.member_list.entries.extend(inherited);
@@ -399,20 +477,30 @@ fn with_learner(
     Ok(target)
 }
 
-/// Assigns a joining server the reserved member entry that has its address, or else the one that has its name. Only reservations for absent initial members have names, and such a server may have moved since the bootstrap.
-fn take_reservation(view: &MembershipView<'_>, id: NodeId, member: &ClusterMember, target: &mut Configuration) {
+/// Assigns a joining server the reserved member entry that has its address, or else the one that
+/// has its name. Only reservations for absent initial members have names, and such a server may
+/// have moved since the bootstrap.
+fn take_reservation(
+    view: &MembershipView<'_>,
+    id: NodeId,
+    member: &ClusterMember,
+    target: &mut Configuration,
+) {
     let Some(peer_info) = view.peer_infos.get(&id) else { return };
     let mut reservations = view.configuration.member_list.reservations();
 
     if let Some(member_entry) = view.reservation_for(id, &member.peer_addr) {
         target.member_list.fill_reservation(member_entry.id, id, peer_info);
-    } else if let Some(member_entry) = reservations.find(|member_entry| member_entry.name == member.name) {
+    } else if let Some(member_entry) =
+        reservations.find(|member_entry| member_entry.name == member.name)
+    {
         target.member_list.fill_reservation(member_entry.id, id, peer_info);
         target.member_list.entry_mut(member_entry.id).peer_urls.clone_from(&peer_info.peer_urls);
     }
 }
 
-/// Marks the member entry of a server with the setting `non-voter` as a learner, so that no leader promotes it automatically.
+/// Marks the member entry of a server with the setting `non-voter` as a learner, so that no leader
+/// promotes it automatically.
 fn mark_non_voter(view: &MembershipView<'_>, id: NodeId, target: &mut Configuration) {
     if !view.is_non_voter(id) {
         return;
@@ -428,19 +516,23 @@ fn mark_non_voter(view: &MembershipView<'_>, id: NodeId, target: &mut Configurat
     }
 }
 
-/// Returns whether a member or a reservation has one of the URLs, apart from the member id `except`.
+/// Returns whether a member or a reservation has one of the URLs, apart from the member id
+/// `except`.
 fn has_listed_url(view: &MembershipView<'_>, urls: &[String], except: Option<u64>) -> bool {
     let Configuration { members, member_list, .. } = view.configuration;
     let mut others = members.keys().filter(|node| Some(member_list.member_id(**node)) != except);
     others.any(|node| urls_overlap(&view.urls_of(*node), urls))
-        || member_list.reservations().any(|reservation| Some(reservation.id) != except && urls_overlap(&reservation.peer_urls, urls))
+        || member_list.reservations().any(|reservation| {
+            Some(reservation.id) != except && urls_overlap(&reservation.peer_urls, urls)
+        })
 }
 
 fn promote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
     let name = view.name(id);
     let mut target = with_voter(view, id)?;
 
-    let replaced = view.members_with_name(name, id).find(|old| view.configuration.voters.contains(old));
+    let replaced =
+        view.members_with_name(name, id).find(|old| view.configuration.voters.contains(old));
     let reason = if let Some(old) = replaced {
         format!("{name} has caught up and replaces its old member {old}")
     } else if let Some(dead) = view.dead_voter() {
@@ -457,7 +549,8 @@ fn promote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
     Ok(MembershipProposal { target, reason })
 }
 
-/// Returns the configuration in which the learner `id` is a voter, and other members with the same name are removed.
+/// Returns the configuration in which the learner `id` is a voter, and other members with the same
+/// name are removed.
 fn with_voter(view: &MembershipView<'_>, id: NodeId) -> Result<Configuration, MembershipRejection> {
     let name = view.name(id);
     if view.is_non_voter(id) {
@@ -471,7 +564,9 @@ fn with_voter(view: &MembershipView<'_>, id: NodeId) -> Result<Configuration, Me
     let mut target = view.configuration.clone();
     target.learners.remove(&id);
     target.voters.insert(id);
-    for member_entry in target.member_list.entries.iter_mut().filter(|member_entry| member_entry.node == id.0) {
+    for member_entry in
+        target.member_list.entries.iter_mut().filter(|member_entry| member_entry.node == id.0)
+    {
         member_entry.is_learner = false;
     }
     for old in view.members_with_name(name, id) {
@@ -494,8 +589,13 @@ fn demote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
     Ok(MembershipProposal { target, reason: format!("{} {cause}", view.name(id)) })
 }
 
-/// Checks that the member `id` can be removed or demoted: at least `min_voters` voters and a healthy majority must remain, and it must not be this server.
-fn check_can_lose(view: &MembershipView<'_>, id: NodeId, min_voters: usize) -> Result<(), MembershipRejection> {
+/// Checks that the member `id` can be removed or demoted: at least `min_voters` voters and a
+/// healthy majority must remain, and it must not be this server.
+fn check_can_lose(
+    view: &MembershipView<'_>,
+    id: NodeId,
+    min_voters: usize,
+) -> Result<(), MembershipRejection> {
     let voters = &view.configuration.voters;
     if voters.iter().eq([&id]) {
         Err(MembershipRejection::LastVoter)
@@ -511,14 +611,22 @@ fn check_can_lose(view: &MembershipView<'_>, id: NodeId, min_voters: usize) -> R
 }
 
 fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> MembershipDecision {
-    let is_forced = matches!(cause, RemovalCause::Requested { is_forced: true } | RemovalCause::RemovedByApi);
+    let is_forced =
+        matches!(cause, RemovalCause::Requested { is_forced: true } | RemovalCause::RemovedByApi);
     let is_learner = !view.configuration.voters.contains(&id);
     match (check_can_lose(view, id, if is_forced { 1 } else { view.policy.min_voters }), cause) {
-        (Err(rejection @ MembershipRejection::TooFewVoters { .. }), RemovalCause::Requested { .. }) => {
+        (
+            Err(rejection @ MembershipRejection::TooFewVoters { .. }),
+            RemovalCause::Requested { .. },
+        ) => {
             return remove_and_promote(view, id).unwrap_or(Err(rejection));
         }
-        // Remove a learner that is dead or no longer needed, even while the voters lack a healthy majority.
-        (Err(MembershipRejection::Unhealthy), RemovalCause::Dead | RemovalCause::OldMemberReturned) if is_learner => {}
+        // Remove a learner that is dead or no longer needed, even while the voters lack a healthy
+        // majority.
+        (
+            Err(MembershipRejection::Unhealthy),
+            RemovalCause::Dead | RemovalCause::OldMemberReturned,
+        ) if is_learner => {}
         (result, _) => result?,
     }
 
@@ -526,7 +634,9 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
     let mut target = view.configuration.clone();
     target.remove(id);
     let reason = match cause {
-        RemovalCause::Requested { .. } if !is_learner && let Some(absent) = dead_learner_to_promote(view, &target) => {
+        RemovalCause::Requested { .. }
+            if !is_learner && let Some(absent) = dead_learner_to_promote(view, &target) =>
+        {
             target.learners.remove(&absent);
             target.voters.insert(absent);
             format!("{name} leaves, and {} votes when it returns", view.name(absent))
@@ -538,7 +648,8 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
         }
         RemovalCause::OldMemberReturned => format!("{name} has returned with its data"),
         RemovalCause::RemovedByApi => {
-            // After a tool has emptied the directory of a running member, a supervisor may restart it. Bar its URLs, or it would join again as a new server.
+            // After a tool has emptied the directory of a running member, a supervisor may restart
+            // it. Bar its URLs, or it would join again as a new server.
             let barred = if view.may_be_alive(id) { view.urls_of(id) } else { Vec::new() };
             target.member_list.record_api_removal(id, &barred);
             format!("{name} is removed")
@@ -547,7 +658,9 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
     Ok(MembershipProposal { target, reason })
 }
 
-/// Returns a dead learner that should become a voter in `target`, if `target` has an even number of voters and fewer than `min_voters`. One more voter then needs no larger quorum, and can help to elect a leader as soon as it returns.
+/// Returns a dead learner that should become a voter in `target`, if `target` has an even number of
+/// voters and fewer than `min_voters`. One more voter then needs no larger quorum, and can help to
+/// elect a leader as soon as it returns.
 fn dead_learner_to_promote(view: &MembershipView<'_>, target: &Configuration) -> Option<NodeId> {
     let voters = target.voters.len();
     if voters % 2 == 1
@@ -559,13 +672,16 @@ fn dead_learner_to_promote(view: &MembershipView<'_>, target: &Configuration) ->
         // A live learner is available, and the normal promotion will give it the vote.
         return None;
     }
-    view.promotable_learners().find(|id| view.members_with_name(view.name(*id), *id).next().is_none())
+    view.promotable_learners()
+        .find(|id| view.members_with_name(view.name(*id), *id).next().is_none())
 }
 
-/// Removes a voter, and promotes a learner in the same change. Returns `None` if no learner could take its vote.
+/// Removes a voter, and promotes a learner in the same change. Returns `None` if no learner could
+/// take its vote.
 fn remove_and_promote(view: &MembershipView<'_>, id: NodeId) -> Option<MembershipDecision> {
-    let is_free =
-        |learner: &NodeId| view.members_with_name(view.name(*learner), *learner).all(|old| old == id);
+    let is_free = |learner: &NodeId| {
+        view.members_with_name(view.name(*learner), *learner).all(|old| old == id)
+    };
     let live = view.promotable_learners().filter(|learner| view.may_be_alive(*learner));
     let replacement = live.filter(is_free).max_by_key(|learner| view.caught_up(*learner))?;
 
@@ -574,7 +690,11 @@ fn remove_and_promote(view: &MembershipView<'_>, id: NodeId) -> Option<Membershi
         target.remove(id);
         Ok(MembershipProposal {
             target,
-            reason: format!("{} leaves, and {} takes its vote", view.name(id), view.name(replacement)),
+            reason: format!(
+                "{} leaves, and {} takes its vote",
+                view.name(id),
+                view.name(replacement)
+            ),
         })
     }))
 }
@@ -583,17 +703,28 @@ fn remove_and_promote(view: &MembershipView<'_>, id: NodeId) -> Option<Membershi
 fn apply_api_change(view: &MembershipView<'_>, change: &MemberChange) -> MembershipDecision {
     let id = change.id;
     let node = view.configuration.node_of(change.id);
-    let is_reserved = view.configuration.member_list.reservations().any(|reservation| reservation.id == id);
+    let is_reserved =
+        view.configuration.member_list.reservations().any(|reservation| reservation.id == id);
 
     match (change.kind(), node) {
         (MemberChangeKind::AddVoter | MemberChangeKind::AddLearner, _) => {
             let mut target = with_unbarred_urls(view, change)?;
             let peer_urls = change.peer_urls.clone();
             let is_learner = change.kind() == MemberChangeKind::AddLearner;
-            target.member_list.entries.push(MemberEntry { id, peer_urls, is_learner, ..MemberEntry::default() });
-            Ok(MembershipProposal { target, reason: format!("{id:x} is reserved for {}", change.peer_urls[0]) })
+            target.member_list.entries.push(MemberEntry {
+                id,
+                peer_urls,
+                is_learner,
+                ..MemberEntry::default()
+            });
+            Ok(MembershipProposal {
+                target,
+                reason: format!("{id:x} is reserved for {}", change.peer_urls[0]),
+            })
         }
-        (_, None) if !is_reserved => Err(MembershipRejection::Invalid(MemberChangeError::NoSuchMember)),
+        (_, None) if !is_reserved => {
+            Err(MembershipRejection::Invalid(MemberChangeError::NoSuchMember))
+        }
         (MemberChangeKind::Update, _) => {
             let mut target = with_unbarred_urls(view, change)?;
             let member_entry = target.member_list.entry_mut(id);
@@ -603,9 +734,14 @@ fn apply_api_change(view: &MembershipView<'_>, change: &MemberChange) -> Members
                 member_entry.client_urls = client_urls;
             }
             member_entry.peer_urls.clone_from(&change.peer_urls);
-            Ok(MembershipProposal { target, reason: format!("{id:x} has the URL {}", change.peer_urls[0]) })
+            Ok(MembershipProposal {
+                target,
+                reason: format!("{id:x} has the URL {}", change.peer_urls[0]),
+            })
         }
-        (MemberChangeKind::Promote, _) => promote(view, node.ok_or(MembershipRejection::LearnerBehind)?),
+        (MemberChangeKind::Promote, _) => {
+            promote(view, node.ok_or(MembershipRejection::LearnerBehind)?)
+        }
         (MemberChangeKind::Remove, Some(node)) => remove(view, node, RemovalCause::RemovedByApi),
         (MemberChangeKind::Remove, None) => {
             let mut target = view.configuration.clone();
@@ -615,8 +751,12 @@ fn apply_api_change(view: &MembershipView<'_>, change: &MemberChange) -> Members
     }
 }
 
-/// Validates the peer URLs of an add or update request, and returns the configuration in which they are no longer barred. Fails if they are malformed, or if another member has one of them.
-fn with_unbarred_urls(view: &MembershipView<'_>, change: &MemberChange) -> Result<Configuration, MembershipRejection> {
+/// Validates the peer URLs of an add or update request, and returns the configuration in which they
+/// are no longer barred. Fails if they are malformed, or if another member has one of them.
+fn with_unbarred_urls(
+    view: &MembershipView<'_>,
+    change: &MemberChange,
+) -> Result<Configuration, MembershipRejection> {
     let urls = &change.peer_urls;
     if !are_valid_urls(urls) || change.id == 0 {
         return Err(MembershipRejection::Invalid(MemberChangeError::InvalidUrls));

@@ -1,6 +1,7 @@
 //! Decides which servers the leader expects, and so may admit, while access control is on.
 //!
-//! A member receives all keys, and joining needs no login. So while access control is on and the peer port requires no certificate, the leader admits only these servers:
+//! A member receives all keys, and joining needs no login. So while access control is on and the
+//! peer port requires no certificate, the leader admits only these servers:
 //!
 //! | the server | typical case |
 //! |---|---|
@@ -10,16 +11,26 @@
 //! | has the name of a member or a reservation | it replaces a machine |
 //! | rejoins automatically after the dead-member timeout removed it | a long outage |
 //!
-//! A server reports its own name and address, so this check only stops accidents and casual copies. Only TLS stops a forged peer. The initial members of a restored cluster receive all keys too, so the [bootstrap](crate::replica::lifecycle::membership::join::bootstrap_paxos) has a similar rule.
+//! A server reports its own name and address, so this check only stops accidents and casual copies.
+//! Only TLS stops a forged peer. The initial members of a restored cluster receive all keys too, so
+//! the [bootstrap](crate::replica::lifecycle::membership::join::bootstrap_paxos) has a similar
+//! rule.
 //!
-//! The leader lists the servers that it rejects in its peer info, so that they can report why they wait. They receive it because they have a link to the leader, even if all their seeds are followers.
+//! The leader lists the servers that it rejects in its peer info, so that they can report why they
+//! wait. They receive it because they have a link to the leader, even if all their seeds are
+//! followers.
 
 use super::view::{JoinGate, MembershipView};
 use crate::types::{ClusterMember, NodeId};
 
 impl MembershipView<'_> {
-    /// Returns the addresses to resolve before rejecting an unexpected server. DNS may show that its address is another spelling of an expected one.
-    pub(in crate::replica::lifecycle::membership) fn addrs_to_expect(&self, id: NodeId, server: &ClusterMember) -> Vec<String> {
+    /// Returns the addresses to resolve before rejecting an unexpected server. DNS may show that
+    /// its address is another spelling of an expected one.
+    pub(in crate::replica::lifecycle::membership) fn addrs_to_expect(
+        &self,
+        id: NodeId,
+        server: &ClusterMember,
+    ) -> Vec<String> {
         if self.gate != JoinGate::Closed || self.expects(id, server) {
             return Vec::new();
         }
@@ -27,8 +38,14 @@ impl MembershipView<'_> {
         self.configuration.peer_addrs().chain(own).collect()
     }
 
-    /// Returns whether the leader expects a server: it has the address of a member, a reservation or a seed, has the name of a member or a reservation, or is rejoining after a removal by timeout.
-    pub(in crate::replica::lifecycle::membership) fn expects(&self, id: NodeId, ClusterMember { name, peer_addr, .. }: &ClusterMember) -> bool {
+    /// Returns whether the leader expects a server: it has the address of a member, a reservation
+    /// or a seed, has the name of a member or a reservation, or is rejoining after a removal by
+    /// timeout.
+    pub(in crate::replica::lifecycle::membership) fn expects(
+        &self,
+        id: NodeId,
+        ClusterMember { name, peer_addr, .. }: &ClusterMember,
+    ) -> bool {
         let mut reservations = self.configuration.member_list.reservations();
         self.lists_addr(peer_addr)
             || self.reservation_for(id, peer_addr).is_some()

@@ -1,4 +1,5 @@
-//! Chooses the membership change that the leader proposes next. `admission` decides which changes are allowed.
+//! Chooses the membership change that the leader proposes next. `admission` decides which changes
+//! are allowed.
 //!
 //! ```text
 //!               gossip: alive, same cluster            caught up, in contact
@@ -9,16 +10,25 @@
 //!                                              +─── leaves, or dead for long ──+──> removed
 //! ```
 //!
-//! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that restarts or crashes stays a member. The leader notifies a removed server, which quarantines its data, and can return only under a new id.
+//! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
+//! restarts or crashes stays a member. The leader notifies a removed server, which quarantines its
+//! data, and can return only under a new id.
 //!
-//! A new server takes the vote of a dead voter in one joint change. The dead member stays a learner, so it keeps its
-//! data if it only reboots.
+//! A new server takes the vote of a dead voter in one joint change. The dead member stays a
+//! learner, so it keeps its data if it only reboots.
 //!
-//! A voter is dead once gossip reports it as dead and it has not responded to the leader for 10 s. While a voter is failing but not yet dead, a new server stays a learner: a fourth voter would enlarge the quorum just when a voter fails. A dead voter also loses its vote without a replacement if the number of voters is even and `min-voters` remain; it gets the vote back if it returns. With `dead-server-timeout-ms: 0`, as under etcd's flags, a dead voter keeps its vote until it is removed.
+//! A voter is dead once gossip reports it as dead and it has not responded to the leader for 10 s.
+//! While a voter is failing but not yet dead, a new server stays a learner: a fourth voter would
+//! enlarge the quorum just when a voter fails. A dead voter also loses its vote without a
+//! replacement if the number of voters is even and `min-voters` remain; it gets the vote back if it
+//! returns. With `dead-server-timeout-ms: 0`, as under etcd's flags, a dead voter keeps its vote
+//! until it is removed.
 
 use std::collections::BTreeSet;
 
-use super::admission::{RemovalCause, MembershipProposal, MembershipRejection, MembershipRequest, admit};
+use super::admission::{
+    MembershipProposal, MembershipRejection, MembershipRequest, RemovalCause, admit,
+};
 use super::standby::StandbyStatus;
 use super::view::{HEALING_SILENCE_MS, MembershipView, to_member};
 use crate::gossip;
@@ -38,7 +48,8 @@ impl MembershipView<'_> {
             .or_else(|| self.url_change().filter(is_confirmed))
     }
 
-    /// Returns the removals, promotions and demotions that are wanted for current members, most urgent first.
+    /// Returns the removals, promotions and demotions that are wanted for current members, most
+    /// urgent first.
     fn member_requests(&self) -> impl Iterator<Item = MembershipRequest<'static>> {
         let Configuration { members, voters, learners, .. } = self.configuration;
         let leaving = self.leaving.iter().filter(|(id, _)| members.contains_key(id));
@@ -50,35 +61,48 @@ impl MembershipView<'_> {
             .filter(|id| self.is_long_dead(**id) && self.standby_status(**id) == StandbyStatus::No);
         let abandoned = learners.iter().filter(|id| self.is_abandoned(**id));
 
-        // With an even number of voters, demote a dead one. That lowers the quorum by one, so the cluster survives one more failure.
+        // With an even number of voters, demote a dead one. That lowers the quorum by one, so the
+        // cluster survives one more failure.
         let excess_voter = if voters.len() % 2 == 0 { self.dead_voter() } else { None };
 
         leaves
             .chain(self.promotable_learners().map(MembershipRequest::Promote))
             .chain(dead.map(|id| MembershipRequest::Remove(*id, RemovalCause::Dead)))
-            .chain(abandoned.map(|id| MembershipRequest::Remove(*id, RemovalCause::OldMemberReturned)))
-            .chain(excess_voter.into_iter().chain(self.unmarked_non_voters()).map(MembershipRequest::Demote))
+            .chain(
+                abandoned.map(|id| MembershipRequest::Remove(*id, RemovalCause::OldMemberReturned)),
+            )
+            .chain(
+                excess_voter
+                    .into_iter()
+                    .chain(self.unmarked_non_voters())
+                    .map(MembershipRequest::Demote),
+            )
     }
 
-    /// Returns the members that have the setting `non-voter`, but whose member entry is not yet marked as a permanent learner.
+    /// Returns the members that have the setting `non-voter`, but whose member entry is not yet
+    /// marked as a permanent learner.
     fn unmarked_non_voters(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { members, member_list, .. } = self.configuration;
         let is_due = |id: &NodeId| self.is_non_voter(*id) && !member_list.awaits_promotion(*id);
         members.keys().copied().filter(is_due)
     }
 
-    /// Returns whether this leader must transfer leadership because it has the setting `non-voter`. A leader cannot demote itself, so another voter that has caught up must take over first.
+    /// Returns whether this leader must transfer leadership because it has the setting `non-voter`.
+    /// A leader cannot demote itself, so another voter that has caught up must take over first.
     pub(in crate::replica::lifecycle::membership) fn must_transfer_leadership(&self) -> bool {
         let is_successor = |id: &NodeId| !self.is_non_voter(*id) && self.caught_up(*id);
-        self.unmarked_non_voters()
-            .any(|id| admit(self, &MembershipRequest::Demote(id)) == Err(MembershipRejection::MemberIsLeader))
-            && self.configuration.voters.iter().any(is_successor)
+        self.unmarked_non_voters().any(|id| {
+            admit(self, &MembershipRequest::Demote(id)) == Err(MembershipRejection::MemberIsLeader)
+        }) && self.configuration.voters.iter().any(is_successor)
     }
 
-    /// Returns the addresses that must be resolved to decide which reservations the joining servers take, which of those servers are expected, and which dead non-voters are seeds.
+    /// Returns the addresses that must be resolved to decide which reservations the joining servers
+    /// take, which of those servers are expected, and which dead non-voters are seeds.
     pub(crate) fn addrs_to_resolve(&self) -> BTreeSet<String> {
         let Configuration { members, member_list, .. } = self.configuration;
-        let dead = members.iter().filter(|(id, _)| member_list.awaits_promotion(**id) && self.is_long_dead(**id));
+        let dead = members
+            .iter()
+            .filter(|(id, _)| member_list.awaits_promotion(**id) && self.is_long_dead(**id));
         let unmatched =
             dead.map(|(_, member)| &member.peer_addr).filter(|addr| !self.seeds.contains(addr));
 
@@ -93,10 +117,13 @@ impl MembershipView<'_> {
             .collect()
     }
 
-    /// Returns a log event for each server that cannot join, be promoted or change its name, and for each unreachable member that delays an address change.
+    /// Returns a log event for each server that cannot join, be promoted or change its name, and
+    /// for each unreachable member that delays an address change.
     pub(crate) fn blockers(&self) -> Vec<ReplicaEvent> {
         let joins = self.non_members().map(|server| (join(server), server.id, &*server.name));
-        let promotions = self.promotable_learners().map(|id| (MembershipRequest::Promote(id), id, self.name(id)));
+        let promotions = self
+            .promotable_learners()
+            .map(|id| (MembershipRequest::Promote(id), id, self.name(id)));
         let rejected = joins.chain(promotions).filter_map(|(request, id, name)| {
             admit(self, &request).err()?.to_event(id, name.to_owned())
         });
@@ -105,47 +132,68 @@ impl MembershipView<'_> {
         let awaited = self.members_blocking_move().filter(|id| !self.may_be_alive(*id));
         rejected
             .chain(awaited.map(|id| ReplicaEvent::AddressChangeBlocked(self.name(id).to_owned())))
-            .chain(renamed.map(|server| ReplicaEvent::NameTaken { name: server.name.clone(), id: server.id }))
+            .chain(
+                renamed.map(|server| ReplicaEvent::NameTaken {
+                    name: server.name.clone(),
+                    id: server.id,
+                }),
+            )
             .collect()
     }
 
     /// Returns the servers that cannot join, because this leader does not expect them.
-    pub(in crate::replica::lifecycle::membership) fn unexpected_servers(&self) -> impl Iterator<Item = NodeId> {
+    pub(in crate::replica::lifecycle::membership) fn unexpected_servers(
+        &self,
+    ) -> impl Iterator<Item = NodeId> {
         let is_unexpected = |server: &&gossip::GossipMember| {
             matches!(admit(self, &join(server)), Err(MembershipRejection::UnexpectedServer(_)))
         };
         self.non_members().filter(is_unexpected).map(|server| server.id).take(MAX_MEMBERS)
     }
 
-    /// Returns whether a learner is no longer needed: it has been silent for a long time, and the member that it was to replace has returned.
+    /// Returns whether a learner is no longer needed: it has been silent for a long time, and the
+    /// member that it was to replace has returned.
     fn is_abandoned(&self, id: NodeId) -> bool {
         self.silent_ms(id) >= HEALING_SILENCE_MS
             && self.members_with_name(self.name(id), id).any(|old| self.keeps_up(old))
     }
 
-    /// Returns the members that must still respond before a leader that has moved may record new addresses.
+    /// Returns the members that must still respond before a leader that has moved may record new
+    /// addresses.
     ///
-    /// The leader and its followers may all be copies of another cluster's data directories. With their addresses in the configuration, they would no longer be restricted, and would dial the original members after a restart.
+    /// The leader and its followers may all be copies of another cluster's data directories. With
+    /// their addresses in the configuration, they would no longer be restricted, and would dial the
+    /// original members after a restart.
     fn members_blocking_move(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { voters, learners, .. } = self.configuration;
         let is_moving = |id: &NodeId| {
-            self.gossip.get(id).is_some_and(|server| self.policy.is_moving(server, self.configuration))
+            self.gossip
+                .get(id)
+                .is_some_and(|server| self.policy.is_moving(server, self.configuration))
         };
         let may_be_copy = is_moving(&self.local);
-        // A voter that is still at its recorded address is not a copy. If there is such a voter, a dead learner must not delay the address change.
+        // A voter that is still at its recorded address is not a copy. If there is such a voter, a
+        // dead learner must not delay the address change.
         let awaits_learners = voters.iter().all(is_moving);
         let members = voters.iter().chain(learners.iter().filter(move |_| awaits_learners));
         members.copied().filter(move |id| may_be_copy && self.confirmed_gossip_entry(*id).is_none())
     }
 
-    /// Returns the gossip entry of a member, if its address is trusted enough to be recorded in the configuration.
+    /// Returns the gossip entry of a member, if its address is trusted enough to be recorded in the
+    /// configuration.
     fn confirmed_gossip_entry(&self, id: NodeId) -> Option<&gossip::GossipMember> {
-        // With `confirm-moves`, the member must also keep up with the leader. A stale copy of its data directory cannot.
+        // With `confirm-moves`, the member must also keep up with the leader. A stale copy of its
+        // data directory cannot.
         let is_confirmed = !self.policy.confirm_moves || self.keeps_up(id);
-        self.gossip.get(&id).copied().filter(|server| server.state == gossip::GossipState::Alive && is_confirmed)
+        self.gossip
+            .get(&id)
+            .copied()
+            .filter(|server| server.state == gossip::GossipState::Alive && is_confirmed)
     }
 
-    /// Returns the change that records the new addresses of all moved members. It must be a single entry: a copy that restarted with only its own new address recorded would dial the original members.
+    /// Returns the change that records the new addresses of all moved members. It must be a single
+    /// entry: a copy that restarted with only its own new address recorded would dial the original
+    /// members.
     fn address_change(&self) -> Option<MembershipProposal> {
         let mut moved = Vec::new();
         let mut names = Vec::new();
@@ -171,14 +219,16 @@ impl MembershipView<'_> {
         Some(MembershipProposal { target, reason })
     }
 
-    /// Returns the old name of a member that has restarted with the name of another member. It keeps the old name in the configuration, so that names stay unique.
+    /// Returns the old name of a member that has restarted with the name of another member. It
+    /// keeps the old name in the configuration, so that names stay unique.
     fn kept_name(&self, server: &gossip::GossipMember) -> Option<&String> {
         let name = &self.configuration.members.get(&server.id)?.name;
         let is_taken = || self.members_with_name(&server.name, server.id).next().is_some();
         (*name != server.name && is_taken()).then_some(name)
     }
 
-    /// Returns the live servers that gossip with this cluster's id, but are not members and have not asked to leave.
+    /// Returns the live servers that gossip with this cluster's id, but are not members and have
+    /// not asked to leave.
     fn non_members(&self) -> impl Iterator<Item = &gossip::GossipMember> {
         self.gossip.values().copied().filter(|member| {
             member.state == gossip::GossipState::Alive
@@ -188,7 +238,8 @@ impl MembershipView<'_> {
         })
     }
 
-    /// Returns the change that records the peer and client URLs of the members, if any differ from those in the configuration.
+    /// Returns the change that records the peer and client URLs of the members, if any differ from
+    /// those in the configuration.
     fn url_change(&self) -> Option<MembershipProposal> {
         let Configuration { members, member_list, .. } = self.configuration;
         let is_new = |node: &NodeId, peer_info: &PeerInfo| {
@@ -228,11 +279,13 @@ mod tests {
     use crate::raft::{PeerStatus, ProgressState};
     use crate::replica::config::MembershipPolicy;
     use crate::replica::lifecycle::membership::reconfiguration::view::LeaveRequest;
-    use crate::replica::lifecycle::membership::reconfiguration::view::{JoinGate, DEMOTION_DELAY_MS, derive_peer_info};
+    use crate::replica::lifecycle::membership::reconfiguration::view::{
+        DEMOTION_DELAY_MS, JoinGate, derive_peer_info,
+    };
     use crate::replica::peers::AddressBook;
     use crate::types::{
-        MemberChangeKind, MemberChangeError, ClusterId, StoreFormat, HealRequest, Index, ClusterMember, MemberChange,
-        MemberEntry, AdaptiveTiming,
+        AdaptiveTiming, ClusterId, ClusterMember, HealRequest, Index, MemberChange,
+        MemberChangeError, MemberChangeKind, MemberEntry, StoreFormat,
     };
 
     const CLUSTER: ClusterId = ClusterId(9);
@@ -270,7 +323,8 @@ mod tests {
                 addresses: AddressBook::default(),
             };
             for id in ids {
-                let member = fixture.add_to_gossip(*id, &format!("n{id}"), gossip::GossipState::Alive);
+                let member =
+                    fixture.add_to_gossip(*id, &format!("n{id}"), gossip::GossipState::Alive);
                 fixture.configuration.voters.insert(NodeId(*id));
                 fixture.configuration.members.insert(NodeId(*id), member);
                 fixture.follower(*id, 100, NOW_MS);
@@ -278,7 +332,12 @@ mod tests {
             fixture
         }
 
-        fn add_to_gossip(&mut self, id: u64, name: &str, state: gossip::GossipState) -> ClusterMember {
+        fn add_to_gossip(
+            &mut self,
+            id: u64,
+            name: &str,
+            state: gossip::GossipState,
+        ) -> ClusterMember {
             let member = gossip::GossipMember {
                 id: NodeId(id),
                 name: name.to_owned(),
@@ -291,7 +350,8 @@ mod tests {
                 since_ms: 0,
             };
             let labels = to_member(&member);
-            // These URLs are derived from the member's addresses, so the leader has no URL change to propose.
+            // These URLs are derived from the member's addresses, so the leader has no URL change
+            // to propose.
             self.peer_infos.insert(member.id, derive_peer_info(&labels, &PeerInfo::default()));
             self.gossip.retain(|known| known.id != member.id);
             self.formats.insert(member.id, StoreFormat::LATEST);
@@ -364,21 +424,25 @@ mod tests {
         assert_eq!((ids(&target.voters), ids(&target.learners)), (vec![1, 2, 3], vec![4]));
     }
 
-    /// Returns three voters, of which the third is dead, and a new server with this name and address.
+    /// Returns three voters, of which the third is dead, and a new server with this name and
+    /// address.
     fn with_joiner(name: &str, addr: &str) -> ClusterFixture {
         let mut fixture = ClusterFixture::of_voters(&[1, 2, 3]);
         fixture.add_to_gossip(3, "n3", gossip::GossipState::Dead);
         fixture.follower(3, 1, 0);
         fixture.policy.dead_server_timeout_ms = 0;
 
-        let member =
-            ClusterMember { peer_addr: addr.to_owned(), ..fixture.add_to_gossip(4, name, gossip::GossipState::Alive) };
+        let member = ClusterMember {
+            peer_addr: addr.to_owned(),
+            ..fixture.add_to_gossip(4, name, gossip::GossipState::Alive)
+        };
         fixture.gossip.last_mut().expect("just added").peer_addr = addr.to_owned();
         fixture.peer_infos.insert(NodeId(4), derive_peer_info(&member, &PeerInfo::default()));
         fixture
     }
 
-    /// Returns whether server 4 may join, and whether it is reported as unexpected. The hosts `seed` and `alias` resolve to 10.0.0.9.
+    /// Returns whether server 4 may join, and whether it is reported as unexpected. The hosts
+    /// `seed` and `alias` resolve to 10.0.0.9.
     fn passes(fixture: &mut ClusterFixture, gate: JoinGate) -> (bool, bool) {
         let seeds = ["seed:8401".to_owned()];
         let wanted = MembershipView { gate, seeds: &seeds, ..fixture.view() }.addrs_to_resolve();
@@ -565,7 +629,8 @@ mod tests {
         assert!(fixture.view().next_change().is_some_and(|it| removes_4(&it)), "it is no seed");
     }
 
-    /// Returns a full cluster of one voter and dead non-voters, where lower ids died earlier. Server 99 is waiting to join.
+    /// Returns a full cluster of one voter and dead non-voters, where lower ids died earlier.
+    /// Server 99 is waiting to join.
     fn full_of_dead_replicas() -> ClusterFixture {
         let mut fixture = ClusterFixture::of_voters(&[1]);
         for id in 2..=MAX_MEMBERS as u64 {
@@ -594,12 +659,19 @@ mod tests {
         fixture.addresses.resolved(found.collect(), NOW_MS);
         let view = MembershipView { seeds: &seeds, ..fixture.view() };
         let target = view.next_change().expect("the join is due").target;
-        assert!(target.contains(NodeId(99)) && target.member_list.was_removed_for_timeout(NodeId(4)));
+        assert!(
+            target.contains(NodeId(99)) && target.member_list.was_removed_for_timeout(NodeId(4))
+        );
         assert_eq!(target.members.len(), MAX_MEMBERS);
 
-        let healing =
-            HealRequest { node: 98, format: StoreFormat::LATEST.0.into(), ..HealRequest::default() };
-        assert!(removes_4(&admit(&view, &MembershipRequest::Heal(&healing, 0)).expect("it may heal")));
+        let healing = HealRequest {
+            node: 98,
+            format: StoreFormat::LATEST.0.into(),
+            ..HealRequest::default()
+        };
+        assert!(removes_4(
+            &admit(&view, &MembershipRequest::Heal(&healing, 0)).expect("it may heal")
+        ));
 
         fixture.gossip.pop();
         assert_eq!(
@@ -665,9 +737,11 @@ mod tests {
 
     #[test]
     fn a_fifth_voter_is_added_beside_a_silent_one_only_if_it_will_not_replace_that() {
-        for (dead_server_timeout_ms, silent_ms, is_added) in
-            [(5_000, CONTACT_MS, false), (5_000, 2 * DEMOTION_DELAY_MS, true), (0, CONTACT_MS, true)]
-        {
+        for (dead_server_timeout_ms, silent_ms, is_added) in [
+            (5_000, CONTACT_MS, false),
+            (5_000, 2 * DEMOTION_DELAY_MS, true),
+            (0, CONTACT_MS, true),
+        ] {
             let mut fixture = ClusterFixture::of_voters(&[1, 2, 3, 4]);
             fixture.policy.dead_server_timeout_ms = dead_server_timeout_ms;
             fixture.follower(4, 1, NOW_MS - silent_ms);
@@ -687,19 +761,30 @@ mod tests {
         fixture.peer_infos.insert(NodeId(4), PeerInfo { is_non_voter: true, ..peer_info.clone() });
         fixture.configuration = fixture.change().expect("it joins");
         fixture.follower(4, 100, NOW_MS);
-        assert!(fixture.configuration.member_list.awaits_promotion(NodeId(4)) && fixture.change().is_none());
+        assert!(
+            fixture.configuration.member_list.awaits_promotion(NodeId(4))
+                && fixture.change().is_none()
+        );
 
         let promote = |fixture: &ClusterFixture| {
-            admit(&fixture.view(), &MembershipRequest::EtcdApi(&api_change(MemberChangeKind::Promote, 4, ""))).err()
+            admit(
+                &fixture.view(),
+                &MembershipRequest::EtcdApi(&api_change(MemberChangeKind::Promote, 4, "")),
+            )
+            .err()
         };
-        assert_eq!(promote(&fixture), Some(MembershipRejection::Invalid(MemberChangeError::NonVoter)));
+        assert_eq!(
+            promote(&fixture),
+            Some(MembershipRejection::Invalid(MemberChangeError::NonVoter))
+        );
         fixture.peer_infos.remove(&NodeId(4));
         assert_eq!(promote(&fixture), Some(MembershipRejection::LearnerBehind));
         fixture.peer_infos.insert(NodeId(4), peer_info);
         assert_eq!((fixture.change(), promote(&fixture)), (None, None));
     }
 
-    /// Returns a cluster of `voters` voters with the default dead-member timeout. The last voter has been dead for `silent_ms`.
+    /// Returns a cluster of `voters` voters with the default dead-member timeout. The last voter
+    /// has been dead for `silent_ms`.
     fn with_dead(voters: u64, silent_ms: u64) -> ClusterFixture {
         let mut fixture = ClusterFixture::of_voters(&Vec::from_iter(1..=voters));
         fixture.policy.dead_server_timeout_ms = 600_000;
@@ -718,9 +803,15 @@ mod tests {
             fixture.change().map(|target| (ids(&target.voters), ids(&target.learners)))
         };
         assert_eq!(after(|_| {}), Some((vec![1, 2, 9], vec![3])));
-        assert_eq!(after(|fixture| fixture.follower(3, 100, NOW_MS)), Some((vec![1, 2, 3, 9], vec![])));
+        assert_eq!(
+            after(|fixture| fixture.follower(3, 100, NOW_MS)),
+            Some((vec![1, 2, 3, 9], vec![]))
+        );
         assert_eq!(after(|fixture| fixture.follower(3, 100, NOW_MS - DEMOTION_DELAY_MS + 1)), None);
-        assert_eq!(after(|fixture| _ = fixture.add_to_gossip(3, "n3", gossip::GossipState::Suspect)), None);
+        assert_eq!(
+            after(|fixture| _ = fixture.add_to_gossip(3, "n3", gossip::GossipState::Suspect)),
+            None
+        );
         assert_eq!(after(|fixture| fixture.policy.dead_server_timeout_ms = 0), None);
         assert_eq!(
             after(|fixture| fixture.configuration.member_list.entry_mut(9).is_learner = true),
@@ -779,7 +870,9 @@ mod tests {
         });
         fixture.configuration.member_list.record_api_removal(NodeId(7), &urls("n2"));
         join(&mut fixture, 2, "n2");
-        assert!(fixture.change().is_none() && fixture.view().addrs_to_resolve().contains("n2:8401"));
+        assert!(
+            fixture.change().is_none() && fixture.view().addrs_to_resolve().contains("n2:8401")
+        );
         fixture
             .addresses
             .resolved([("n2:8401".to_owned(), vec![([10, 0, 0, 2], 8401).into()])].into(), 0);
@@ -928,7 +1021,8 @@ mod tests {
         assert_eq!(target.members[&NodeId(2)].rpc_addr, "elsewhere:8400");
     }
 
-    /// Returns a cluster with three voters, of which 3 is dead, the learner 4, which is behind, and the reservation 5. `MemberRemove` has removed 7, and the URLs of 3, 5 and 7 are barred.
+    /// Returns a cluster with three voters, of which 3 is dead, the learner 4, which is behind, and
+    /// the reservation 5. `MemberRemove` has removed 7, and the URLs of 3, 5 and 7 are barred.
     fn mixed_fixture() -> ClusterFixture {
         let mut fixture = ClusterFixture::of_voters(&[1, 2, 3]);
         fixture.add_to_gossip(3, "n3", gossip::GossipState::Dead);
@@ -936,7 +1030,11 @@ mod tests {
         fixture.learner(4, "n4");
         fixture.follower(4, 10, NOW_MS);
         let member_list = &mut fixture.configuration.member_list;
-        member_list.entries.push(MemberEntry { id: 5, peer_urls: urls("n5"), ..MemberEntry::default() });
+        member_list.entries.push(MemberEntry {
+            id: 5,
+            peer_urls: urls("n5"),
+            ..MemberEntry::default()
+        });
         member_list.record_api_removal(NodeId(7), &["n3", "n5", "n7"].map(urls).concat());
         fixture.configuration.retire_member_id(7);
         fixture
@@ -959,7 +1057,13 @@ mod tests {
 
     fn heal(name: &str) -> HealRequest {
         let (name, peer_addr) = (name.to_owned(), format!("{name}:8401"));
-        HealRequest { node: 8, name, peer_addr, format: StoreFormat::LATEST.0.into(), ..<_>::default() }
+        HealRequest {
+            node: 8,
+            name,
+            peer_addr,
+            format: StoreFormat::LATEST.0.into(),
+            ..<_>::default()
+        }
     }
 
     fn api_change(kind: MemberChangeKind, id: u64, name: &str) -> MemberChange {
@@ -976,10 +1080,14 @@ mod tests {
         assert_eq!(fixture.change(), None);
         fixture.add_to_gossip(3, "n3", gossip::GossipState::Dead);
         let copy = HealRequest { peer_addr: "drill:8401".to_owned(), ..heal("n3") };
-        assert_eq!(admit(&fixture.view(), &MembershipRequest::Heal(&copy, 0)), Err(MembershipRejection::UnlistedAddress));
+        assert_eq!(
+            admit(&fixture.view(), &MembershipRequest::Heal(&copy, 0)),
+            Err(MembershipRejection::UnlistedAddress)
+        );
         assert!(admit(&fixture.view(), &MembershipRequest::Heal(&heal("n3"), 0)).is_ok());
         let heals_in_place = |old| {
-            let original = HealRequest { is_at_listed_addr: true, old_node: Some(old), ..copy.clone() };
+            let original =
+                HealRequest { is_at_listed_addr: true, old_node: Some(old), ..copy.clone() };
             admit(&fixture.view(), &MembershipRequest::Heal(&original, 0)).is_ok()
         };
         assert!(
@@ -993,10 +1101,18 @@ mod tests {
         let mut fixture = ClusterFixture::of_voters(&[1, 2, 3]);
         fixture.policy.confirm_moves = true;
         for (is_in_place, is_elsewhere) in [(true, false), (false, false), (false, true)] {
-            let request =
-                HealRequest { old_node: Some(4), is_at_listed_addr: is_in_place, is_at_other_addr: is_elsewhere, ..heal("n4") };
+            let request = HealRequest {
+                old_node: Some(4),
+                is_at_listed_addr: is_in_place,
+                is_at_other_addr: is_elsewhere,
+                ..heal("n4")
+            };
             let rejection = admit(&fixture.view(), &MembershipRequest::Heal(&request, 0)).err();
-            assert_eq!(rejection, is_elsewhere.then_some(MembershipRejection::UnlistedAddress), "{request:?}");
+            assert_eq!(
+                rejection,
+                is_elsewhere.then_some(MembershipRejection::UnlistedAddress),
+                "{request:?}"
+            );
         }
     }
 
@@ -1010,7 +1126,10 @@ mod tests {
         fixture.gossip[2].state = gossip::GossipState::Suspect;
         assert_eq!((fixture.change(), fixture.view().blockers()), (None, vec![]));
         fixture.follower(3, 100, NOW_MS - CONTACT_MS);
-        assert_eq!(fixture.view().blockers(), [ReplicaEvent::AddressChangeBlocked("n3".to_owned())]);
+        assert_eq!(
+            fixture.view().blockers(),
+            [ReplicaEvent::AddressChangeBlocked("n3".to_owned())]
+        );
     }
 
     #[test]
@@ -1032,7 +1151,7 @@ mod tests {
     fn each_request_has_its_outcome() {
         use MemberChangeKind::{AddVoter, Promote, Remove, Update};
         use MembershipRejection::*;
-        use MembershipRequest::{Heal, EtcdApi};
+        use MembershipRequest::{EtcdApi, Heal};
         let mut fixture = mixed_fixture();
         let remove = |id, cause| MembershipRequest::Remove(NodeId(id), cause);
         let unforced = RemovalCause::Requested { is_forced: false };
@@ -1077,7 +1196,10 @@ mod tests {
             assert_eq!(reason, outcome.map(str::to_owned), "{request:?}");
         }
         for (voters, rejection) in [(&[1][..], LastVoter), (&[1, 2], MemberIsLeader)] {
-            assert_eq!(admit(&ClusterFixture::of_voters(voters).view(), &remove(1, forced)), Err(rejection));
+            assert_eq!(
+                admit(&ClusterFixture::of_voters(voters).view(), &remove(1, forced)),
+                Err(rejection)
+            );
         }
     }
 
@@ -1092,7 +1214,11 @@ mod tests {
             (MembershipRequest::EtcdApi(&api_change(MemberChangeKind::AddLearner, 6, "n6")), false),
         ] {
             let rejection = admit(&fixture.view(), &request).err();
-            assert_eq!(rejection, (!is_admitted).then_some(MembershipRejection::TooManyMembers), "{request:?}");
+            assert_eq!(
+                rejection,
+                (!is_admitted).then_some(MembershipRejection::TooManyMembers),
+                "{request:?}"
+            );
         }
     }
 }

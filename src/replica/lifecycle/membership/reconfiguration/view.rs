@@ -1,4 +1,5 @@
-//! Collects what a server has observed about the members, from Raft, gossip and peer info, for decisions on membership changes.
+//! Collects what a server has observed about the members, from Raft, gossip and peer info, for
+//! decisions on membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,18 +8,23 @@ use crate::raft::PeerStatus;
 use crate::replica::config::MembershipPolicy;
 use crate::replica::peers::AddressBook;
 use crate::types::{
-    ClusterId, Configuration, StoreFormat, Index, ClusterMember, NodeId, PeerInfo, MemberEntry, AdaptiveTiming, addresses,
+    AdaptiveTiming, ClusterId, ClusterMember, Configuration, Index, MemberEntry, NodeId, PeerInfo,
+    StoreFormat, addresses,
 };
 
-/// A member that lacks at most this many entries counts as caught up, however long its disk takes to write them.
+/// A member that lacks at most this many entries counts as caught up, however long its disk takes
+/// to write them.
 const MAX_LAG_ENTRIES: u64 = 64;
 /// A member counts as in contact if it has responded within this many election timeouts.
 const CONTACT_TIMEOUTS: u64 = 3;
-/// Only voters that have responded within this many heartbeat intervals count as healthy for a removal. The cluster needs their acknowledgements until the removal is committed.
+/// Only voters that have responded within this many heartbeat intervals count as healthy for a
+/// removal. The cluster needs their acknowledgements until the removal is committed.
 const RECENT_HEARTBEATS: u64 = 5;
-/// A dead voter may lose its vote once it has been silent for this long. An ordinary restart is faster, and so does not cost the vote.
+/// A dead voter may lose its vote once it has been silent for this long. An ordinary restart is
+/// faster, and so does not cost the vote.
 pub(super) const DEMOTION_DELAY_MS: u64 = 10_000;
-/// A learner that is to replace a member of the same name counts as healing until it has been silent for this long.
+/// A learner that is to replace a member of the same name counts as healing until it has been
+/// silent for this long.
 pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
 
 /// A request to remove a member.
@@ -29,18 +35,21 @@ pub(crate) struct LeaveRequest {
     pub(crate) expires_ms: u64,
 }
 
-/// Whether the leader admits servers that it does not [expect](super::expected_servers). That depends on access control.
+/// Whether the leader admits servers that it does not [expect](super::expected_servers). That
+/// depends on access control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JoinGate {
     /// Unexpected servers may join.
     Open,
-    /// Unexpected servers must wait, because an entry that the leader has not applied yet may enable access control.
+    /// Unexpected servers must wait, because an entry that the leader has not applied yet may
+    /// enable access control.
     Undecided,
     /// Unexpected servers are rejected.
     Closed,
 }
 
-/// One server's view of the members. Only the leader has the followers' progress, so on any other server no peer counts as healthy.
+/// One server's view of the members. Only the leader has the followers' progress, so on any other
+/// server no peer counts as healthy.
 #[derive(Debug)]
 pub(crate) struct MembershipView<'a> {
     pub(crate) now_ms: u64,
@@ -69,7 +78,8 @@ pub(crate) struct MembershipView<'a> {
     pub(crate) format: StoreFormat,
     /// The highest store format that the log may already contain an upgrade to.
     pub(crate) reachable_format: StoreFormat,
-    /// The latest store format that each server supports, as reported when it connected to the leader.
+    /// The latest store format that each server supports, as reported when it connected to the
+    /// leader.
     pub(crate) formats: BTreeMap<NodeId, StoreFormat>,
     /// The servers whose release is too old.
     pub(crate) outdated: BTreeSet<NodeId>,
@@ -78,14 +88,17 @@ pub(crate) struct MembershipView<'a> {
 }
 
 impl MembershipView<'_> {
-    /// Returns the store format that a new member must support. This can be above the current format: the log may already contain an upgrade to any reachable format, unless some member is known not to support it.
+    /// Returns the store format that a new member must support. This can be above the current
+    /// format: the log may already contain an upgrade to any reachable format, unless some member
+    /// is known not to support it.
     pub(super) fn required_format(&self) -> StoreFormat {
         let members = self.configuration.members.keys().filter(|id| !self.outdated.contains(id));
         let known = members.filter_map(|id| self.formats.get(id).copied());
         known.fold(self.reachable_format, StoreFormat::min).max(self.format)
     }
 
-    /// Returns whether a majority of the voters keeps up with the leader, both before and after the removal of `id`.
+    /// Returns whether a majority of the voters keeps up with the leader, both before and after the
+    /// removal of `id`.
     pub(super) fn survives_without(&self, id: NodeId) -> bool {
         let voters = self.configuration.voters.iter();
         self.is_healthy(voters.clone()) && self.is_healthy(voters.filter(|voter| **voter != id))
@@ -96,7 +109,8 @@ impl MembershipView<'_> {
         self.is_healthy(self.configuration.voters.iter())
     }
 
-    /// Returns whether a majority of `voters` has responded within the last few heartbeats, and has almost the whole log.
+    /// Returns whether a majority of `voters` has responded within the last few heartbeats, and has
+    /// almost the whole log.
     fn is_healthy<'b>(&self, voters: impl Iterator<Item = &'b NodeId> + Clone) -> bool {
         let recent_ms = RECENT_HEARTBEATS * self.timing.heartbeat_ms();
         let is_healthy =
@@ -104,7 +118,9 @@ impl MembershipView<'_> {
         voters.clone().filter(|voter| is_healthy(**voter)).count() > voters.count() / 2
     }
 
-    /// Returns whether gossip does not report `id` as live, and `id` has not responded to the leader for `limit_ms`. Both are required, so that blocked UDP alone does not make a member dead.
+    /// Returns whether gossip does not report `id` as live, and `id` has not responded to the
+    /// leader for `limit_ms`. Both are required, so that blocked UDP alone does not make a member
+    /// dead.
     fn is_dead_for(&self, id: NodeId, limit_ms: u64) -> bool {
         let is_gone = self.gossip.get(&id).is_none_or(|member| !member.state.is_live());
         is_gone && self.policy.dead_server_timeout_ms > 0 && self.silent_ms(id) >= limit_ms
@@ -112,7 +128,8 @@ impl MembershipView<'_> {
 
     /// Returns whether a member has been dead for `dead_server_timeout_ms`.
     pub(super) fn is_long_dead(&self, id: NodeId) -> bool {
-        // A healing server is a learner that does not gossip until it learns that it was admitted. Give it extra time.
+        // A healing server is a learner that does not gossip until it learns that it was admitted.
+        // Give it extra time.
         let may_heal = !self.gossip.contains_key(&id) && self.configuration.learners.contains(&id);
         self.is_dead_for(
             id,
@@ -120,10 +137,13 @@ impl MembershipView<'_> {
         )
     }
 
-    /// Returns the voter that has been dead longest, among those that may lose their vote. If a live learner has a dead voter's name, that voter is skipped until its removal is due, so that its vote goes to that learner.
+    /// Returns the voter that has been dead longest, among those that may lose their vote. If a
+    /// live learner has a dead voter's name, that voter is skipped until its removal is due, so
+    /// that its vote goes to that learner.
     pub(super) fn dead_voter(&self) -> Option<NodeId> {
         let has_replacement = |id: NodeId| {
-            let is_replacement = |learner| self.name(learner) == self.name(id) && self.may_be_alive(learner);
+            let is_replacement =
+                |learner| self.name(learner) == self.name(id) && self.may_be_alive(learner);
             !self.is_long_dead(id) && self.promotable_learners().any(is_replacement)
         };
         let limit_ms = DEMOTION_DELAY_MS.min(self.policy.dead_server_timeout_ms);
@@ -133,16 +153,20 @@ impl MembershipView<'_> {
             .max_by_key(|id| self.silent_ms(*id))
     }
 
-    /// Returns a voter that is failing but does not count as dead yet: it is shutting down, has been silent for an election timeout, or has not responded since `learner` started. The learner may have been started to replace that voter.
+    /// Returns a voter that is failing but does not count as dead yet: it is shutting down, has
+    /// been silent for an election timeout, or has not responded since `learner` started. The
+    /// learner may have been started to replace that voter.
     pub(super) fn failing_voter(&self, learner: NodeId) -> Option<NodeId> {
         let started_ms = self.gossip.get(&learner).map_or(0, |server| server.since_ms);
         let recent_ms = self.now_ms.saturating_sub(self.timing.election_ms());
         let since_ms = started_ms.max(self.leader_since_ms).max(recent_ms);
         let is_failing = |id: &NodeId| {
-            let is_stopping = self.peer_infos.get(id).is_some_and(|peer_info| peer_info.is_draining);
+            let is_stopping =
+                self.peer_infos.get(id).is_some_and(|peer_info| peer_info.is_draining);
             let is_silent =
                 self.followers.get(id).is_some_and(|peer| peer.last_contact_ms <= since_ms);
-            // Limit the wait, because gossip may keep reporting a voter as alive that the leader cannot reach. That voter would never count as dead.
+            // Limit the wait, because gossip may keep reporting a voter as alive that the leader
+            // cannot reach. That voter would never count as dead.
             (is_stopping || is_silent) && self.silent_ms(*id) < 2 * DEMOTION_DELAY_MS
         };
 
@@ -165,24 +189,33 @@ impl MembershipView<'_> {
         self.peer_infos.get(&id).is_some_and(|peer_info| peer_info.is_non_voter)
     }
 
-    /// Returns whether a member or a reservation has `addr`, or another address that resolves to the same socket.
+    /// Returns whether a member or a reservation has `addr`, or another address that resolves to
+    /// the same socket.
     pub(super) fn lists_addr(&self, addr: &str) -> bool {
         self.configuration.peer_addrs().any(|listed| self.addresses.are_same_socket(&listed, addr))
     }
 
-    /// Returns the reserved member entry that matches an address of the server `id`, which advertises `addr`.
+    /// Returns the reserved member entry that matches an address of the server `id`, which
+    /// advertises `addr`.
     pub(super) fn reservation_for(&self, id: NodeId, addr: &str) -> Option<&MemberEntry> {
         let own = self.addrs_of(id, addr);
-        let is_own =
-            |reserved: String| own.iter().any(|addr| self.addresses.are_same_socket(addr, &reserved));
-        self.configuration.member_list.reservations().find(|member_entry| member_entry.addrs().any(is_own))
+        let is_own = |reserved: String| {
+            own.iter().any(|addr| self.addresses.are_same_socket(addr, &reserved))
+        };
+        self.configuration
+            .member_list
+            .reservations()
+            .find(|member_entry| member_entry.addrs().any(is_own))
     }
 
-    /// Returns the addresses to resolve in order to find the reservation of the server `id`: its own, and those of all reservations. Returns none if there is no reservation, or if one matches literally.
+    /// Returns the addresses to resolve in order to find the reservation of the server `id`: its
+    /// own, and those of all reservations. Returns none if there is no reservation, or if one
+    /// matches literally.
     pub(super) fn unmatched_addrs(&self, id: NodeId, addr: &str) -> Vec<String> {
         let own = self.addrs_of(id, addr);
-        let reserved =
-            Vec::from_iter(self.configuration.member_list.reservations().flat_map(MemberEntry::addrs));
+        let reserved = Vec::from_iter(
+            self.configuration.member_list.reservations().flat_map(MemberEntry::addrs),
+        );
         if reserved.is_empty() || own.iter().any(|addr| reserved.contains(addr)) {
             return Vec::new();
         }
@@ -191,7 +224,10 @@ impl MembershipView<'_> {
 
     fn addrs_of(&self, id: NodeId, addr: &str) -> Vec<String> {
         let peer_info = self.peer_infos.get(&id).into_iter();
-        peer_info.flat_map(|peer_info| addresses(&peer_info.peer_urls)).chain([addr.to_owned()]).collect()
+        peer_info
+            .flat_map(|peer_info| addresses(&peer_info.peer_urls))
+            .chain([addr.to_owned()])
+            .collect()
     }
 
     pub(super) fn silent_ms(&self, id: NodeId) -> u64 {
@@ -199,7 +235,8 @@ impl MembershipView<'_> {
         self.now_ms.saturating_sub(last)
     }
 
-    /// Returns a voter that does not keep up, if adding another voter now would make the quorum depend on that new voter.
+    /// Returns a voter that does not keep up, if adding another voter now would make the quorum
+    /// depend on that new voter.
     pub(super) fn indispensable_voter(&self) -> Option<NodeId> {
         let voters = &self.configuration.voters;
         let (keeping_up, behind): (Vec<NodeId>, Vec<_>) =
@@ -210,7 +247,10 @@ impl MembershipView<'_> {
     /// Returns the peer URLs that etcd's member list shows for `node`.
     pub(super) fn urls_of(&self, node: NodeId) -> Vec<String> {
         let member_entry = self.configuration.member_list.entry_of(node);
-        member_entry.map_or_else(|| self.peer_info_of(node).peer_urls, |member_entry| member_entry.peer_urls.clone())
+        member_entry.map_or_else(
+            || self.peer_info_of(node).peer_urls,
+            |member_entry| member_entry.peer_urls.clone(),
+        )
     }
 
     pub(in crate::replica::lifecycle::membership) fn peer_info_of(&self, node: NodeId) -> PeerInfo {
@@ -228,21 +268,29 @@ impl MembershipView<'_> {
         id: NodeId,
     ) -> impl Iterator<Item = NodeId> + 'b {
         let members = self.configuration.members.iter();
-        members.filter(move |(other, member)| **other != id && member.name == name).map(|(other, _)| *other)
+        members
+            .filter(move |(other, member)| **other != id && member.name == name)
+            .map(|(other, _)| *other)
     }
 
     pub(super) fn may_be_alive(&self, id: NodeId) -> bool {
         id == self.local
             || self.gossip.get(&id).is_some_and(|member| member.state == gossip::GossipState::Alive)
-            || self.followers.contains_key(&id) && self.silent_ms(id) < contact_timeout_ms(&self.timing)
+            || self.followers.contains_key(&id)
+                && self.silent_ms(id) < contact_timeout_ms(&self.timing)
     }
 
     pub(super) fn keeps_up(&self, id: NodeId) -> bool {
         id == self.local
-            || self.followers.get(&id).is_some_and(|peer| is_following(peer, &self.timing, self.now_ms))
+            || self
+                .followers
+                .get(&id)
+                .is_some_and(|peer| is_following(peer, &self.timing, self.now_ms))
     }
 
-    /// Returns whether a member keeps up with the leader, and has stored almost the whole log. Under load, a distant member always lacks many recent entries, so it also counts if it has all that was committed an election timeout ago.
+    /// Returns whether a member keeps up with the leader, and has stored almost the whole log.
+    /// Under load, a distant member always lacks many recent entries, so it also counts if it has
+    /// all that was committed an election timeout ago.
     pub(in crate::replica::lifecycle::membership) fn caught_up(&self, id: NodeId) -> bool {
         let is_near = |follower: &PeerStatus| {
             self.last_index.0.saturating_sub(follower.match_index.0) <= MAX_LAG_ENTRIES
@@ -256,11 +304,13 @@ impl MembershipView<'_> {
     }
 }
 
-/// Builds peer info for `member` with URLs that are derived from its addresses. The URLs use TLS if those of `template` do.
+/// Builds peer info for `member` with URLs that are derived from its addresses. The URLs use TLS if
+/// those of `template` do.
 pub(crate) fn derive_peer_info(member: &ClusterMember, template: &PeerInfo) -> PeerInfo {
     let url = |addr: &str, template: &[String]| {
-        let is_tls =
-            template.first().is_some_and(|url| url.starts_with("https") || url.starts_with("unixs"));
+        let is_tls = template
+            .first()
+            .is_some_and(|url| url.starts_with("https") || url.starts_with("unixs"));
         let (scheme, rest) = addr.split_once("://").unwrap_or(("http", addr));
         vec![format!("{scheme}{}://{rest}", if is_tls { "s" } else { "" })]
     };
@@ -280,11 +330,16 @@ pub(crate) fn to_member(member: &gossip::GossipMember) -> ClusterMember {
     }
 }
 
-/// Returns whether a follower has responded recently, and has stored entries from this leader. The second condition is needed because a new leader initially treats all followers as recently heard from, even dead ones.
+/// Returns whether a follower has responded recently, and has stored entries from this leader. The
+/// second condition is needed because a new leader initially treats all followers as recently heard
+/// from, even dead ones.
 pub(crate) fn is_following(follower: &PeerStatus, timing: &AdaptiveTiming, now_ms: u64) -> bool {
-    follower.match_index > Index(0) && now_ms < follower.last_contact_ms + contact_timeout_ms(timing)
+    follower.match_index > Index(0)
+        && now_ms < follower.last_contact_ms + contact_timeout_ms(timing)
 }
 
-pub(in crate::replica::lifecycle::membership) fn contact_timeout_ms(timing: &AdaptiveTiming) -> u64 {
+pub(in crate::replica::lifecycle::membership) fn contact_timeout_ms(
+    timing: &AdaptiveTiming,
+) -> u64 {
     CONTACT_TIMEOUTS * timing.election_ms()
 }

@@ -1,11 +1,12 @@
-//! Defines the file system interface to a data directory, and helpers that change small files in it durably.
+//! Defines the file system interface to a data directory, and helpers that change small files in it
+//! durably.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
 
-use crate::storage::{DiskReader, DiskOp, FileName, SnapshotPart};
+use crate::storage::{DiskOp, DiskReader, FileName, SnapshotPart};
 use crate::types::{MemberEntry, ServerDescription};
 
 /// The maximum size of a marker file. The largest marker contains a Raft configuration.
@@ -14,7 +15,8 @@ const MAX_MARKER_BYTES: usize = 8 << 20;
 /// The reason why a backup cannot be read or written.
 pub type BoxedError = Box<dyn Error + Send + Sync>;
 
-/// One change to a data directory. A crash may undo the creation, renaming or removal of a name until a later [`SyncDir`](FileOp::SyncDir) of its folder.
+/// One change to a data directory. A crash may undo the creation, renaming or removal of a name
+/// until a later [`SyncDir`](FileOp::SyncDir) of its folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileOp {
     /// Creates a folder. The folder must not exist yet, and its parent must exist.
@@ -36,7 +38,8 @@ pub enum FileOp {
     Storage(String, DiskOp),
 }
 
-/// Access to the files of a data directory. Paths are relative to it and use `/` as the separator; the empty path is the directory itself.
+/// Access to the files of a data directory. Paths are relative to it and use `/` as the separator;
+/// the empty path is the directory itself.
 ///
 /// # Errors
 /// Each method returns the operating system's error, which is `NotFound` for a missing path.
@@ -51,7 +54,8 @@ pub trait DataDirFiles {
     /// Reads `len_bytes` at `offset`, or fewer if the file ends before.
     fn read_at(&self, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>>;
 
-    /// Returns whether this process may write the file. The default implementation is for simulated disks, which have no permissions.
+    /// Returns whether this process may write the file. The default implementation is for simulated
+    /// disks, which have no permissions.
     fn is_writable(&self, _path: &str) -> bool {
         true
     }
@@ -65,10 +69,12 @@ pub trait DataDirFiles {
     /// Describes etcd's files in the `member` folder, if there are any.
     fn etcd(&self) -> io::Result<Option<EtcdFiles>>;
 
-    /// Describes the etcd member that has run on this directory, or returns `None` if its files are missing or corrupt.
+    /// Describes the etcd member that has run on this directory, or returns `None` if its files are
+    /// missing or corrupt.
     fn etcd_member(&self) -> io::Result<Option<EtcdMember>>;
 
-    /// Reads etcd's database for an import: either a restore by `etcdutl`, or the data of an etcd that `mokv migrate freeze` has frozen.
+    /// Reads etcd's database for an import: either a restore by `etcdutl`, or the data of an etcd
+    /// that `mokv migrate freeze` has frozen.
     fn import(&self) -> Result<RestoreInput, BoxedError>;
 }
 
@@ -77,13 +83,18 @@ pub trait DataDirFiles {
 pub struct EtcdFiles {
     /// `etcdutl` has restored these files, and etcd has not run on them since.
     pub is_restored: bool,
-    /// A checksum of etcd's keys in the high 32 bits, and a checksum of its log in the low 32 bits. A half is 0 if that part is missing.
+    /// A checksum of etcd's keys in the high 32 bits, and a checksum of its log in the low 32 bits.
+    /// A half is 0 if that part is missing.
     pub fingerprint: u64,
-    /// etcd's log was modified after the `identity` file [at the top of the data directory](crate::replica::lifecycle::startup::MemberDir::DataDir). Release 0.3.0 touches that file at each start.
+    /// etcd's log was modified after the `identity` file [at the top of the data
+    /// directory](crate::replica::lifecycle::startup::MemberDir::DataDir). Release 0.3.0 touches
+    /// that file at each start.
     pub is_newer: bool,
-    /// Release 0.3.0 may have started last, and ignored these files: the top of the data directory has no `log-end` file that is as new as its `identity`.
+    /// Release 0.3.0 may have started last, and ignored these files: the top of the data directory
+    /// has no `log-end` file that is as new as its `identity`.
     pub may_be_ignored: bool,
-    /// etcd's log is in a separate `--wal-dir`. A fingerprint that a restore or release 0.4.0 has recorded does not cover such a log.
+    /// etcd's log is in a separate `--wal-dir`. A fingerprint that a restore or release 0.4.0 has
+    /// recorded does not cover such a log.
     pub has_external_wal: bool,
 }
 
@@ -96,7 +107,8 @@ pub struct EtcdMember {
     pub urls: Vec<String>,
     /// The peer addresses of the other members in its database.
     pub others: Vec<String>,
-    /// The member is frozen for a migration: it is a voter, its database has the alarm that `mokv migrate freeze` raises, and its log does not clear that alarm.
+    /// The member is frozen for a migration: it is a voter, its database has the alarm that
+    /// `mokv migrate freeze` raises, and its log does not clear that alarm.
     pub is_frozen: bool,
 }
 
@@ -120,8 +132,12 @@ pub struct RestoreInput {
 }
 
 impl EtcdMember {
-    /// Records the sender of a request as a peer to ask, if etcd's database lists no other member and the sender has a leader.
-    pub(in crate::replica::lifecycle::startup) fn record_requester(&mut self, requester: ServerDescription) {
+    /// Records the sender of a request as a peer to ask, if etcd's database lists no other member
+    /// and the sender has a leader.
+    pub(in crate::replica::lifecycle::startup) fn record_requester(
+        &mut self,
+        requester: ServerDescription,
+    ) {
         if self.others.is_empty() && requester.has_leader() {
             self.others.push(requester.peer_addr);
         }
@@ -133,10 +149,12 @@ impl EtcdFiles {
         self.fingerprint >> 32 != 0
     }
 
-    /// Returns whether etcd's keys and its log each either match the `recorded` fingerprint or have been deleted.
+    /// Returns whether etcd's keys and its log each either match the `recorded` fingerprint or have
+    /// been deleted.
     pub(super) fn is_unchanged(self, recorded: u64) -> bool {
         let halves = [u64::from(u32::MAX), !u64::from(u32::MAX)];
-        // Skip the log's half if the log is in `--wal-dir` and the recorded fingerprint does not cover it.
+        // Skip the log's half if the log is in `--wal-dir` and the recorded fingerprint does not
+        // cover it.
         let skips_log = self.has_external_wal && recorded as u32 == 0;
         let first_half = usize::from(skips_log);
 
@@ -176,12 +194,17 @@ fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-/// File helpers for a start. Reads tolerate missing paths, and changes are durable when they return.
-pub(in crate::replica::lifecycle::startup) trait DurableFileOps: DataDirFiles {
+/// File helpers for a start. Reads tolerate missing paths, and changes are durable when they
+/// return.
+pub(in crate::replica::lifecycle::startup) trait DurableFileOps:
+    DataDirFiles
+{
     /// Returns the sorted names in a folder, or none if the folder does not exist.
     fn names(&self, dir: &str) -> io::Result<Vec<String>> {
         let mut names = match self.list(dir) {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
                 Vec::new()
             }
             names => names?,
@@ -216,7 +239,8 @@ pub(in crate::replica::lifecycle::startup) trait DurableFileOps: DataDirFiles {
         self.sync(parent)
     }
 
-    /// Creates an empty file durably. An empty file needs no data block, so this also works on a full disk.
+    /// Creates an empty file durably. An empty file needs no data block, so this also works on a
+    /// full disk.
     fn create_marker(&mut self, path: &str) -> io::Result<()> {
         let dir = split(path).0;
         self.make_dirs(dir)?;
@@ -224,7 +248,8 @@ pub(in crate::replica::lifecycle::startup) trait DurableFileOps: DataDirFiles {
         self.sync(dir)
     }
 
-    /// Creates or replaces a file atomically and durably, by writing a temporary file and renaming it.
+    /// Creates or replaces a file atomically and durably, by writing a temporary file and renaming
+    /// it.
     fn replace_atomically(&mut self, path: &str, bytes: impl Into<Bytes>) -> io::Result<()> {
         let part = format!("{path}.part");
         self.execute(&FileOp::Put(part.clone(), bytes.into()))?;

@@ -1,6 +1,10 @@
-//! Detects data of other programs in the data directory. The server does not read that data, although the operator probably expects it to be served.
+//! Detects data of other programs in the data directory. The server does not read that data,
+//! although the operator probably expects it to be served.
 //!
-//! Bitnami's etcd keeps its data in `DATA_DIR/data`, and the Go program that mökv replaces keeps its data in `DATA_DIR/raft`. The server changes neither, and warns at each start. It does not bootstrap an empty cluster in such a directory, but still joins an existing cluster, and takes part in a restore.
+//! Bitnami's etcd keeps its data in `DATA_DIR/data`, and the Go program that mökv replaces keeps
+//! its data in `DATA_DIR/raft`. The server changes neither, and warns at each start. It does not
+//! bootstrap an empty cluster in such a directory, but still joins an existing cluster, and takes
+//! part in a restore.
 
 use std::io::ErrorKind;
 
@@ -18,16 +22,19 @@ const GO_FILES: [&str; 2] = ["raft/log", "raft/stable"];
 pub enum ForeignData {
     /// `data/member` exists, so etcd has used `data` as its data directory.
     NestedEtcd,
-    /// A mökv server has used `data` as its data directory, as with the Helm chart's `dataSubdirectory`.
+    /// A mökv server has used `data` as its data directory, as with the Helm chart's
+    /// `dataSubdirectory`.
     NestedMember,
-    /// This user may not enter `data`, so it may belong to etcd. etcd makes its directory private, and Kubernetes does not give every volume the pod's group.
+    /// This user may not enter `data`, so it may belong to etcd. etcd makes its directory private,
+    /// and Kubernetes does not give every volume the pod's group.
     UnreadableFolder,
     /// The Go program that mökv replaces has run here.
     GoProgram,
 }
 
 impl ForeignData {
-    /// Looks for data of another program. I/O errors are ignored, because a member needs none of these files.
+    /// Looks for data of another program. I/O errors are ignored, because a member needs none of
+    /// these files.
     pub fn find(files: &impl DataDirFiles) -> Option<ForeignData> {
         let exists = |path: &str| files.len_bytes(path).is_ok();
         match files.len_bytes(&format!("{NESTED}/member")) {
@@ -50,7 +57,9 @@ impl ForeignData {
             ForeignData::NestedEtcd => {
                 format!("{dir}/{NESTED} is a data directory of etcd, as on Bitnami's volumes")
             }
-            ForeignData::NestedMember => format!("{dir}/{NESTED} is the data directory of a server"),
+            ForeignData::NestedMember => {
+                format!("{dir}/{NESTED} is the data directory of a server")
+            }
             ForeignData::UnreadableFolder => format!(
                 "{dir}/{NESTED} is closed to this user, and may be a data directory of etcd, as on Bitnami's volumes"
             ),
@@ -60,8 +69,12 @@ impl ForeignData {
 
     /// Returns the reason why a server in `dir` must not bootstrap an empty cluster.
     ///
-    /// The clients of the other program would take that cluster for theirs, and find their keys gone.
-    pub(in crate::replica::lifecycle::startup) fn bootstrap_ban(self, dir: &str) -> ClusterWaitReason {
+    /// The clients of the other program would take that cluster for theirs, and find their keys
+    /// gone.
+    pub(in crate::replica::lifecycle::startup) fn bootstrap_ban(
+        self,
+        dir: &str,
+    ) -> ClusterWaitReason {
         match self {
             ForeignData::GoProgram => ClusterWaitReason::BesideGoProgram(self.describe(dir)),
             ForeignData::NestedEtcd | ForeignData::NestedMember | ForeignData::UnreadableFolder => {

@@ -1,4 +1,5 @@
-//! Reads a data directory, and classifies its state. The state determines the next step of a start, and `mokv doctor` shows it to operators.
+//! Reads a data directory, and classifies its state. The state determines the next step of a start,
+//! and `mokv doctor` shows it to operators.
 //!
 //! ```text
 //!   frozen etcd, restored by etcdutl ──> restored ──┐        ┌──> former member ──> member
@@ -6,14 +7,16 @@
 //!   empty ─────────────────────> in no cluster yet ─┘        └──> removed, fenced
 //! ```
 //!
-//! A crash during a change of state leaves the directory interrupted, and the next start finishes the change.
+//! A crash during a change of state leaves the directory interrupted, and the next start finishes
+//! the change.
 //!
-//! Quarantined data may be the last copy. So it is deleted only by the operator, or by this server once it is a voter of the same cluster and has caught up.
+//! Quarantined data may be the last copy. So it is deleted only by the operator, or by this server
+//! once it is a voter of the same cluster and has caught up.
 
 use std::fmt;
 use std::io;
 
-use super::files::{DurableFileOps, EtcdFiles, EtcdMember, DataDirFiles, FolderDisk, join};
+use super::files::{DataDirFiles, DurableFileOps, EtcdFiles, EtcdMember, FolderDisk, join};
 use super::foreign_data::ForeignData;
 use super::layout::{self, MemberDir, QuarantineDir};
 use crate::replica::action::BootstrappedCluster;
@@ -24,7 +27,8 @@ use crate::types::ClusterId;
 /// The state of a data directory. If several variants apply, the first one is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::replica::lifecycle::startup) enum DirState {
-    /// A crash has interrupted the move of this member directory's files into the quarantine directory at this path.
+    /// A crash has interrupted the move of this member directory's files into the quarantine
+    /// directory at this path.
     InterruptedQuarantine(MemberDir, String),
     /// The staged files are complete, but have not replaced the files in this member directory yet.
     InterruptedSwitch(MemberDir),
@@ -35,11 +39,13 @@ pub(in crate::replica::lifecycle::startup) enum DirState {
     UsedByEtcd(EtcdFiles),
     /// `MemberRemove` has removed the member.
     Removed,
-    /// A forced recovery has replaced the member's cluster. The string is the message for the operator.
+    /// A forced recovery has replaced the member's cluster. The string is the message for the
+    /// operator.
     Fenced(String),
     /// The marker file that describes the restored data cannot be parsed, for this reason.
     CorruptRestore(String),
-    /// The data was restored for `listed` members. The second field has the cluster to enter, once the server has bootstrapped or found it.
+    /// The data was restored for `listed` members. The second field has the cluster to enter, once
+    /// the server has bootstrapped or found it.
     Restored {
         listed: usize,
         cluster_choice: Option<Box<BootstrappedCluster>>,
@@ -67,11 +73,13 @@ pub struct DataDirScan {
     /// An earlier server in this directory has quarantined its files.
     pub is_former_member: bool,
     pub(in crate::replica::lifecycle::startup) staged: StagingProgress,
-    /// The quarantine directories whose data this member is copying again from the cluster. They are kept until it has caught up.
+    /// The quarantine directories whose data this member is copying again from the cluster. They
+    /// are kept until it has caught up.
     pub awaited_quarantines: Vec<String>,
     /// The files of etcd.
     pub(in crate::replica::lifecycle::startup) etcd: Option<EtcdFiles>,
-    /// The etcd member that has run on this directory. `None` once mökv has data here, other than a restore that has no cluster yet.
+    /// The etcd member that has run on this directory. `None` once mökv has data here, other than a
+    /// restore that has no cluster yet.
     pub(in crate::replica::lifecycle::startup) etcd_member: Option<EtcdMember>,
     /// The member has already imported the data in etcd's files.
     is_imported: bool,
@@ -79,13 +87,15 @@ pub struct DataDirScan {
     pub(in crate::replica::lifecycle::startup) is_misplaced: bool,
     /// Data of another program in the directory, which this server does not read.
     pub(in crate::replica::lifecycle::startup) foreign: Option<ForeignData>,
-    /// The seeds of an earlier start that was configured to join a cluster. `None` once a later start has found data.
+    /// The seeds of an earlier start that was configured to join a cluster. `None` once a later
+    /// start has found data.
     pub(in crate::replica::lifecycle::startup) joining: Option<Vec<String>>,
     /// An earlier start has executed or rejected `force-new-cluster`, so the setting is ignored.
     pub(in crate::replica::lifecycle::startup) is_force_spent: bool,
     /// The description of the restored data, or the reason why its marker file cannot be parsed.
     pub(in crate::replica::lifecycle::startup) restored: Option<Result<RestoreRecord, String>>,
-    /// `DATA_DIR` itself, as opposed to `member/mokv`, has an identity, hard state, log or snapshot file.
+    /// `DATA_DIR` itself, as opposed to `member/mokv`, has an identity, hard state, log or snapshot
+    /// file.
     pub(in crate::replica::lifecycle::startup) has_data_at_top: bool,
     pub(in crate::replica::lifecycle::startup) legacy: LegacyTraces,
 }
@@ -125,13 +135,19 @@ impl DataDirScan {
             .and_then(|text| u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok());
         let legacy = LegacyTraces {
             has_imported: etcd.is_some_and(|etcd| etcd.is_restored)
-                && files.read_marker(layout::LEGACY_RESTORE_IMPORTED)?.is_some_and(|text| text.is_empty()),
+                && files
+                    .read_marker(layout::LEGACY_RESTORE_IMPORTED)?
+                    .is_some_and(|text| text.is_empty()),
             has_forced_backup: names.iter().any(|name| name == layout::FORCED_BACKUP),
             is_upgraded: record.is_some() || names.contains(&FileName::LogEnd.to_string()),
         };
 
         let has_data = names.iter().any(|name| layout::is_data_file(name));
-        let identity = if has_data { read_identity(&FolderDisk(files, member_dir.relative_path()))? } else { None };
+        let identity = if has_data {
+            read_identity(&FolderDisk(files, member_dir.relative_path()))?
+        } else {
+            None
+        };
         let restored = read_restored(files, member_dir, identity)?;
         let may_migrate =
             etcd.is_some_and(|etcd| !etcd.is_restored) && (!has_data || restored.is_some());
@@ -162,18 +178,23 @@ impl DataDirScan {
         Ok(dir)
     }
 
-    /// Returns whether the member has already imported the data in etcd's files. `record` is the fingerprint that was recorded at the import.
+    /// Returns whether the member has already imported the data in etcd's files. `record` is the
+    /// fingerprint that was recorded at the import.
     fn has_imported(&self, record: Option<u64>, is_restore_imported: bool) -> bool {
         let Some(etcd) = self.etcd else { return false };
         match record {
-            // etcd was thawed after the import, so the import is outdated. The fingerprint could miss that, because it covers only a part of etcd's log.
+            // etcd was thawed after the import, so the import is outdated. The fingerprint could
+            // miss that, because it covers only a part of etcd's log.
             _ if self.frozen_import().is_some() && !self.is_frozen() => false,
             _ if self.legacy.has_imported => true,
             Some(record) => etcd.is_unchanged(record) && (is_restore_imported || !etcd.is_restored),
             None if etcd.is_restored => is_restore_imported && self.has_data,
-            // No fingerprint is recorded. Release 0.3.0 has imported or ignored etcd's files if they are older than its last start.
+            // No fingerprint is recorded. Release 0.3.0 has imported or ignored etcd's files if
+            // they are older than its last start.
             None => {
-                self.member_dir == MemberDir::DataDir && (self.has_data || self.is_former_member) && !etcd.is_newer
+                self.member_dir == MemberDir::DataDir
+                    && (self.has_data || self.is_former_member)
+                    && !etcd.is_newer
             }
         }
     }
@@ -186,7 +207,8 @@ impl DataDirScan {
             DirState::InterruptedQuarantine(member_dir, path)
         } else if let StagingProgress::Complete(member_dir) = self.staged {
             DirState::InterruptedSwitch(member_dir)
-        } else if self.member_dir == MemberDir::EtcdSubdir && self.has_data && self.has_data_at_top {
+        } else if self.member_dir == MemberDir::EtcdSubdir && self.has_data && self.has_data_at_top
+        {
             DirState::TwoMembers
         } else if let Some(etcd) = self.etcd
             && !self.is_imported
@@ -205,11 +227,12 @@ impl DataDirScan {
         })
     }
 
-    /// Returns whether release 0.3.0 has left a forced recovery unfinished, and the directory is in no state that takes precedence over that.
+    /// Returns whether release 0.3.0 has left a forced recovery unfinished, and the directory is in
+    /// no state that takes precedence over that.
     pub(in crate::replica::lifecycle::startup) fn has_interrupted_force(&self) -> bool {
         use DirState::{
-            FrozenEtcd, InterruptedQuarantine, InterruptedSwitch, Removed, RestoredByEtcdutl,
-            Fenced, TwoMembers, UsedByEtcd,
+            Fenced, FrozenEtcd, InterruptedQuarantine, InterruptedSwitch, Removed,
+            RestoredByEtcdutl, TwoMembers, UsedByEtcd,
         };
         let is_preceded = matches!(
             self.state,
@@ -225,13 +248,15 @@ impl DataDirScan {
         self.legacy.has_forced_backup && !is_preceded
     }
 
-    /// Classifies a directory by the member's own data, once interrupted changes, etcd's files, a removal and a fence are ruled out.
+    /// Classifies a directory by the member's own data, once interrupted changes, etcd's files, a
+    /// removal and a fence are ruled out.
     fn classify_data(&self, cluster_choice: Option<BootstrappedCluster>) -> DirState {
         match (&self.restored, self.identity) {
             (Some(Err(cause)), _) => DirState::CorruptRestore(cause.clone()),
-            (Some(Ok(copy)), _) => {
-                DirState::Restored { listed: copy.listed, cluster_choice: cluster_choice.map(Box::new) }
-            }
+            (Some(Ok(copy)), _) => DirState::Restored {
+                listed: copy.listed,
+                cluster_choice: cluster_choice.map(Box::new),
+            },
             _ if !self.awaited_quarantines.is_empty() => DirState::Healing,
             (_, Some(ServerIdentity { cluster: Some(cluster), .. })) => DirState::Member(cluster),
             (_, None) if self.has_data => DirState::Unidentified,
@@ -251,10 +276,13 @@ impl DataDirScan {
         matches!(self.state, DirState::Fenced(_))
     }
 
-    /// Returns whether the directory identifies the server's cluster or its members, so that the server needs no initial member list in its settings.
+    /// Returns whether the directory identifies the server's cluster or its members, so that the
+    /// server needs no initial member list in its settings.
     #[must_use]
     pub fn has_member_list(&self) -> bool {
-        let is_listed = |restored: &Result<RestoreRecord, _>| restored.as_ref().is_ok_and(|copy| copy.listed > 0);
+        let is_listed = |restored: &Result<RestoreRecord, _>| {
+            restored.as_ref().is_ok_and(|copy| copy.listed > 0)
+        };
         self.has_data && self.restored.as_ref().is_none_or(is_listed) || self.awaits_import()
     }
 
@@ -264,7 +292,8 @@ impl DataDirScan {
         self.etcd.is_some() && !self.is_imported
     }
 
-    /// Returns the description of the restored data, if it was imported from a frozen etcd. That etcd may still be started on this directory.
+    /// Returns the description of the restored data, if it was imported from a frozen etcd. That
+    /// etcd may still be started on this directory.
     pub(in crate::replica::lifecycle::startup) fn frozen_import(&self) -> Option<&RestoreRecord> {
         self.restored.iter().flatten().find(|copy| copy.etcd_id != 0)
     }
@@ -301,25 +330,32 @@ impl fmt::Display for DataDirScan {
 }
 
 /// Reads the seeds that were recorded by an earlier start that was configured to join a cluster.
-fn read_joining(files: &impl DataDirFiles, member_dir: MemberDir) -> io::Result<Option<Vec<String>>> {
+fn read_joining(
+    files: &impl DataDirFiles,
+    member_dir: MemberDir,
+) -> io::Result<Option<Vec<String>>> {
     let mark = files.read_marker(&member_dir.path(layout::JOINING))?;
     Ok(mark.map(|text| String::from_utf8_lossy(&text).lines().map(str::to_owned).collect()))
 }
 
-/// Reads the marker file that describes restored data. Returns `None` if it is missing, or is left over from a server other than `identity`.
+/// Reads the marker file that describes restored data. Returns `None` if it is missing, or is left
+/// over from a server other than `identity`.
 fn read_restored(
     files: &impl DataDirFiles,
     member_dir: MemberDir,
     identity: Option<ServerIdentity>,
 ) -> io::Result<Option<Result<RestoreRecord, String>>> {
-    let Some(json) = files.read_marker(&member_dir.path(layout::RESTORED))? else { return Ok(None) };
+    let Some(json) = files.read_marker(&member_dir.path(layout::RESTORED))? else {
+        return Ok(None);
+    };
     Ok(match serde_json::from_slice::<RestoreRecord>(&json) {
         Ok(copy) => identity.is_some_and(|own| own.node.0 == copy.node).then_some(Ok(copy)),
         Err(error) => Some(Err(error.to_string())),
     })
 }
 
-/// Returns the folder that has a member's data, or else one that has traces of a member, or else `preferred`.
+/// Returns the folder that has a member's data, or else one that has traces of a member, or else
+/// `preferred`.
 ///
 /// # Errors
 /// When a folder cannot be listed.
@@ -333,14 +369,20 @@ pub fn find_member_dir(files: &impl DataDirFiles, preferred: MemberDir) -> io::R
     let tests: [&dyn Fn(&str) -> bool; 2] = [&layout::is_data_file, &is_trace];
     let found = tests.iter().find_map(|test| {
         let candidates = [(MemberDir::EtcdSubdir, &member), (MemberDir::DataDir, &top)];
-        candidates.into_iter().find(|(_, names)| names.iter().any(|name| test(name))).map(|(member_dir, _)| member_dir)
+        candidates
+            .into_iter()
+            .find(|(_, names)| names.iter().any(|name| test(name)))
+            .map(|(member_dir, _)| member_dir)
     });
     Ok(found.unwrap_or(preferred))
 }
 
-/// Returns the quarantine directories whose data the server `identity` is copying again from its cluster.
+/// Returns the quarantine directories whose data the server `identity` is copying again from its
+/// cluster.
 ///
-/// Only that server may delete them, once it votes and has caught up. While it has no cluster, all quarantines of corrupt or replaced data are returned, because any of them may belong to the cluster that it will join.
+/// Only that server may delete them, once it votes and has caught up. While it has no cluster, all
+/// quarantines of corrupt or replaced data are returned, because any of them may belong to the
+/// cluster that it will join.
 ///
 /// # Errors
 /// When the member directory cannot be listed.
@@ -356,20 +398,28 @@ pub fn awaited_quarantines(
             return None;
         };
         let path = member_dir.path(name);
-        let Some(ServerIdentity { node, cluster: Some(cluster) }) = identity else { return Some(path) };
+        let Some(ServerIdentity { node, cluster: Some(cluster) }) = identity else {
+            return Some(path);
+        };
         let is_own = successor == node
-            || read_metadata(&FolderDisk(files, &path)).is_ok_and(|old| old.cluster == Some(Some(cluster)));
+            || read_metadata(&FolderDisk(files, &path))
+                .is_ok_and(|old| old.cluster == Some(Some(cluster)));
         is_own.then_some(path)
     };
     Ok(files.names(member_dir.relative_path())?.iter().filter_map(is_awaited).collect())
 }
 
-/// Returns the paths and sizes of the quarantine directories of removed or replaced servers, which the operator must delete.
+/// Returns the paths and sizes of the quarantine directories of removed or replaced servers, which
+/// the operator must delete.
 ///
 /// # Errors
 /// When a folder or a file cannot be read.
-pub fn quarantined(files: &impl DataDirFiles, member_dir: MemberDir) -> io::Result<Vec<(String, u64)>> {
-    let is_left = |name: &&String| matches!(QuarantineDir::parse(name), Some(QuarantineDir::Left(_)));
+pub fn quarantined(
+    files: &impl DataDirFiles,
+    member_dir: MemberDir,
+) -> io::Result<Vec<(String, u64)>> {
+    let is_left =
+        |name: &&String| matches!(QuarantineDir::parse(name), Some(QuarantineDir::Left(_)));
     let measure = |name: &String| {
         let path = member_dir.path(name);
         let sizes =
@@ -382,7 +432,11 @@ pub fn quarantined(files: &impl DataDirFiles, member_dir: MemberDir) -> io::Resu
 
 fn unfinished_quarantine(files: &impl DataDirFiles) -> io::Result<Option<(MemberDir, String)>> {
     for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
-        for name in files.names(member_dir.relative_path())?.iter().filter(|entry| QuarantineDir::parse(entry).is_some()) {
+        for name in files
+            .names(member_dir.relative_path())?
+            .iter()
+            .filter(|entry| QuarantineDir::parse(entry).is_some())
+        {
             if files.exists(&join(&member_dir.path(name), layout::INCOMPLETE))? {
                 return Ok(Some((member_dir, member_dir.path(name))));
             }
@@ -394,7 +448,8 @@ fn unfinished_quarantine(files: &impl DataDirFiles) -> io::Result<Option<(Member
 fn staged(files: &impl DataDirFiles) -> io::Result<StagingProgress> {
     for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
         let dir = member_dir.path(layout::STAGED);
-        if files.names(&dir)?.iter().any(|name| [layout::READY, layout::MOVING].contains(&&**name)) {
+        if files.names(&dir)?.iter().any(|name| [layout::READY, layout::MOVING].contains(&&**name))
+        {
             return Ok(StagingProgress::Complete(member_dir));
         } else if files.exists(&dir)? {
             return Ok(StagingProgress::Unfinished(member_dir));

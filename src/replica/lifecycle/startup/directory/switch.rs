@@ -1,24 +1,32 @@
-//! Replaces a member's files in a crash-safe way: moves the old files into a quarantine directory, and the staged files into their place.
+//! Replaces a member's files in a crash-safe way: moves the old files into a quarantine directory,
+//! and the staged files into their place.
 //!
 //! ```text
 //!   write mokv-incoming/ ──> ready ──> quarantine the old files ──> moving ──> move the new files in
 //!   a start deletes it       a start continues from here on
 //! ```
 //!
-//! A crash thus leaves either the old member or the new one, and no old file is touched before the new files are durable.
+//! A crash thus leaves either the old member or the new one, and no old file is touched before the
+//! new files are durable.
 
 use std::io;
 
-use super::files::{DurableFileOps, FileOp, DataDirFiles, FolderDisk, join};
+use super::files::{DataDirFiles, DurableFileOps, FileOp, FolderDisk, join};
 use super::layout::{self, MemberDir, QuarantineDir, is_data_file, is_storage_file};
 use crate::storage::{FileName, verify};
 use crate::types::NodeId;
 
-/// Returns an unused quarantine directory for the files of the server `node`. The usual name may already contain files, as after an operator has copied them back; the id is then incremented until the name is free.
-pub(in crate::replica::lifecycle::startup) fn unused_quarantine(files: &impl DataDirFiles, mut node: NodeId) -> io::Result<QuarantineDir> {
+/// Returns an unused quarantine directory for the files of the server `node`. The usual name may
+/// already contain files, as after an operator has copied them back; the id is then incremented
+/// until the name is free.
+pub(in crate::replica::lifecycle::startup) fn unused_quarantine(
+    files: &impl DataDirFiles,
+    mut node: NodeId,
+) -> io::Result<QuarantineDir> {
     let is_used = |node| -> io::Result<bool> {
         let name = QuarantineDir::Left(node).name();
-        let [top, member] = [MemberDir::DataDir, MemberDir::EtcdSubdir].map(|member_dir| files.names(&member_dir.path(&name)));
+        let [top, member] = [MemberDir::DataDir, MemberDir::EtcdSubdir]
+            .map(|member_dir| files.names(&member_dir.path(&name)));
         Ok(!top?.is_empty() || !member?.is_empty())
     };
     while is_used(node)? {
@@ -27,16 +35,25 @@ pub(in crate::replica::lifecycle::startup) fn unused_quarantine(files: &impl Dat
     Ok(QuarantineDir::Left(node))
 }
 
-/// Deletes the files that recovery does not read: spare segments, unfinished snapshots and older snapshots. A member keeps enough space for one more snapshot, so the next server's data then fits next to the quarantine.
+/// Deletes the files that recovery does not read: spare segments, unfinished snapshots and older
+/// snapshots. A member keeps enough space for one more snapshot, so the next server's data then
+/// fits next to the quarantine.
 ///
-/// The quarantine may be the last copy of some writes. If the newest snapshot or the log is corrupt, a salvage may need the older snapshots, so they are kept.
-pub(in crate::replica::lifecycle::startup) fn remove_excess_files(files: &mut impl DataDirFiles, member_dir: MemberDir) -> io::Result<()> {
-    // The newest snapshot may have been renamed just before the server stopped. Make that durable before deleting the older ones.
+/// The quarantine may be the last copy of some writes. If the newest snapshot or the log is
+/// corrupt, a salvage may need the older snapshots, so they are kept.
+pub(in crate::replica::lifecycle::startup) fn remove_excess_files(
+    files: &mut impl DataDirFiles,
+    member_dir: MemberDir,
+) -> io::Result<()> {
+    // The newest snapshot may have been renamed just before the server stopped. Make that durable
+    // before deleting the older ones.
     files.sync(member_dir.relative_path())?;
 
     let mut excess = Vec::new();
     let mut snapshots = Vec::new();
-    for file in files.names(member_dir.relative_path())?.iter().filter_map(|name| FileName::parse(name)) {
+    for file in
+        files.names(member_dir.relative_path())?.iter().filter_map(|name| FileName::parse(name))
+    {
         match file {
             FileName::Spare(_) | FileName::SnapshotTemp(..) => excess.push(file),
             FileName::Snapshot(index) => snapshots.push(index),
@@ -54,7 +71,8 @@ pub(in crate::replica::lifecycle::startup) fn remove_excess_files(files: &mut im
     excess.iter().try_for_each(|file| files.remove_if_exists(&member_dir.path(&file.to_string())))
 }
 
-/// Moves the member's identity, log and snapshot files into a quarantine directory, and returns its path.
+/// Moves the member's identity, log and snapshot files into a quarantine directory, and returns its
+/// path.
 pub(in crate::replica::lifecycle::startup) fn move_to_quarantine(
     files: &mut impl DataDirFiles,
     member_dir: MemberDir,
@@ -67,14 +85,24 @@ pub(in crate::replica::lifecycle::startup) fn move_to_quarantine(
     Ok(path)
 }
 
-pub(in crate::replica::lifecycle::startup) fn finish_quarantine(files: &mut impl DataDirFiles, member_dir: MemberDir, path: &str) -> io::Result<()> {
+pub(in crate::replica::lifecycle::startup) fn finish_quarantine(
+    files: &mut impl DataDirFiles,
+    member_dir: MemberDir,
+    path: &str,
+) -> io::Result<()> {
     files.move_all(member_dir.relative_path(), path, is_storage_file)?;
-    // Remove the marker durably. If it reappeared after a power cut, the next start would quarantine the new server's files too.
+    // Remove the marker durably. If it reappeared after a power cut, the next start would
+    // quarantine the new server's files too.
     files.remove_if_exists(&join(path, layout::INCOMPLETE))
 }
 
-/// Replaces the old files with the files that are staged in `member_dir`, or continues an interrupted replacement. Returns the path of the quarantine directory, if this call has moved the old files there.
-pub(in crate::replica::lifecycle::startup) fn switch(files: &mut impl DataDirFiles, member_dir: MemberDir) -> io::Result<Option<String>> {
+/// Replaces the old files with the files that are staged in `member_dir`, or continues an
+/// interrupted replacement. Returns the path of the quarantine directory, if this call has moved
+/// the old files there.
+pub(in crate::replica::lifecycle::startup) fn switch(
+    files: &mut impl DataDirFiles,
+    member_dir: MemberDir,
+) -> io::Result<Option<String>> {
     let staged = member_dir.path(layout::STAGED);
     let mut quarantined = None;
     let [ready, moving] = [layout::READY, layout::MOVING].map(|name| join(&staged, name));
@@ -83,12 +111,15 @@ pub(in crate::replica::lifecycle::startup) fn switch(files: &mut impl DataDirFil
         let quarantine = QuarantineDir::parse(&String::from_utf8_lossy(&name));
         for old in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
             quarantined =
-                quarantined.or(retire(files, old, quarantine)?.map(|retired| member_dir.path(&retired.name())));
+                quarantined
+                    .or(retire(files, old, quarantine)?
+                        .map(|retired| member_dir.path(&retired.name())));
         }
 
         if member_dir == MemberDir::EtcdSubdir {
             let marks = [layout::FORMER_MEMBER, layout::FORCED, layout::QUOTA_ENFORCED];
-            let is_kept = |name: &str| marks.contains(&name) || QuarantineDir::parse(name).is_some();
+            let is_kept =
+                |name: &str| marks.contains(&name) || QuarantineDir::parse(name).is_some();
             files.move_all("", member_dir.relative_path(), is_kept)?;
             files.remove_if_exists(layout::IMPORTED)?;
         }
@@ -98,7 +129,8 @@ pub(in crate::replica::lifecycle::startup) fn switch(files: &mut impl DataDirFil
         }
         files.remove_if_exists(layout::REMOVED_BY_API)?;
 
-        // The old files are gone. Record that, so that a repeated call does not take the new files for old ones.
+        // The old files are gone. Record that, so that a repeated call does not take the new files
+        // for old ones.
         files.execute(&FileOp::Rename { from: ready, to: moving })?;
         files.sync(&staged)?;
     }
@@ -109,10 +141,13 @@ pub(in crate::replica::lifecycle::startup) fn switch(files: &mut impl DataDirFil
 }
 
 /// Records that the restore by `etcdutl` was imported, if the directory has such a restore.
-pub(in crate::replica::lifecycle::startup) fn mark_restore_imported(files: &mut impl DataDirFiles) -> io::Result<()> {
+pub(in crate::replica::lifecycle::startup) fn mark_restore_imported(
+    files: &mut impl DataDirFiles,
+) -> io::Result<()> {
     if files.etcd()?.is_some_and(|etcd| etcd.is_restored) {
         files.create_marker(layout::RESTORE_IMPORTED)?;
-        // The marker of release 0.3.0 counts only while it is empty. Fill it, or any later restore would count as imported too.
+        // The marker of release 0.3.0 counts only while it is empty. Fill it, or any later restore
+        // would count as imported too.
         if files.exists(layout::LEGACY_RESTORE_IMPORTED)? {
             files.replace_atomically(layout::LEGACY_RESTORE_IMPORTED, "see snap/imported\n")?;
         }
@@ -120,7 +155,8 @@ pub(in crate::replica::lifecycle::startup) fn mark_restore_imported(files: &mut 
     Ok(())
 }
 
-/// Quarantines or deletes the data files in `member_dir`, and deletes the marker files that describe them. Returns `quarantine` if any files were moved there.
+/// Quarantines or deletes the data files in `member_dir`, and deletes the marker files that
+/// describe them. Returns `quarantine` if any files were moved there.
 fn retire(
     files: &mut impl DataDirFiles,
     member_dir: MemberDir,
@@ -141,14 +177,22 @@ fn retire(
     Ok(quarantine)
 }
 
-/// Syncs all folders that a killed process may have changed without syncing them. The following steps assume that the names they see are durable.
-pub(in crate::replica::lifecycle::startup) fn sync_all_dirs(files: &mut impl DataDirFiles) -> io::Result<()> {
+/// Syncs all folders that a killed process may have changed without syncing them. The following
+/// steps assume that the names they see are durable.
+pub(in crate::replica::lifecycle::startup) fn sync_all_dirs(
+    files: &mut impl DataDirFiles,
+) -> io::Result<()> {
     let mut dirs = vec!["member".to_owned()];
     dirs.extend(files.exists(layout::RESTORE_IMPORTED)?.then(|| "member/snap".to_owned()));
     for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
-        let is_folder = |name: &String| name == layout::STAGED || QuarantineDir::parse(name).is_some();
+        let is_folder =
+            |name: &String| name == layout::STAGED || QuarantineDir::parse(name).is_some();
         dirs.extend(
-            files.names(member_dir.relative_path())?.into_iter().filter(is_folder).map(|name| member_dir.path(&name)),
+            files
+                .names(member_dir.relative_path())?
+                .into_iter()
+                .filter(is_folder)
+                .map(|name| member_dir.path(&name)),
         );
         dirs.push(member_dir.relative_path().to_owned());
     }

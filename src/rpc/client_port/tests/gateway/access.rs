@@ -112,7 +112,8 @@ fn the_key_exchange_is_post_quantum_or_else_the_cheapest_that_the_client_offers(
             let tls = &client.socket.get_ref().conn;
             let chosen = tls.negotiated_key_exchange_group().unwrap();
             assert_eq!(chosen.name(), expected.name(), "{version:?}, {offered:?}");
-            // A client sends a key share only for its first group, so the server needs a HelloRetryRequest to choose another one.
+            // A client sends a key share only for its first group, so the server needs a
+            // HelloRetryRequest to choose another one.
             let has_retried =
                 tls.handshake_kind() == Some(HandshakeKind::FullWithHelloRetryRequest);
             assert_eq!(has_retried, version == &TLS13 && offered[0].name() != expected.name());

@@ -1,11 +1,12 @@
-//! A low-level HTTP/1.1 client for tests. It exposes the chunks of a response, and can send invalid bytes.
+//! A low-level HTTP/1.1 client for tests. It exposes the chunks of a response, and can send invalid
+//! bytes.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use serde_json::Value;
 
-use crate::rpc::client_port::tests::{TEST_TIMEOUT, Server};
+use crate::rpc::client_port::tests::{Server, TEST_TIMEOUT};
 
 pub(super) struct Client<S = TcpStream> {
     pub(super) socket: BufReader<S>,

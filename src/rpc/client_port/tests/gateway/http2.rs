@@ -62,8 +62,11 @@ fn calls_share_a_connection_and_a_reset_ends_one() {
 
 #[test]
 fn a_response_that_is_not_read_is_cut_off() {
-    let server =
-        Server::start(ClientLimits { max_unread_stream_ms: 100, tick_ms: 50, ..ClientLimits::default() });
+    let server = Server::start(ClientLimits {
+        max_unread_stream_ms: 100,
+        tick_ms: 50,
+        ..ClientLimits::default()
+    });
     connect(&server).post("kv/put", &put(0, 100_000)).success();
     run(async {
         let client = handshake(&server).await;

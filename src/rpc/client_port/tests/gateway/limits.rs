@@ -34,7 +34,11 @@ fn a_client_that_disconnects_leaves_the_queue_of_a_lock() {
 
 #[test]
 fn silent_clients_time_out_but_a_watch_does_not() {
-    let server = Server::start(ClientLimits { max_receiving_ms: 500, tick_ms: 50, ..ClientLimits::default() });
+    let server = Server::start(ClientLimits {
+        max_receiving_ms: 500,
+        tick_ms: 50,
+        ..ClientLimits::default()
+    });
     let mut watch = watch(&server);
     let [mut idle, mut in_head] = [(); 2].map(|()| connect(&server));
     idle.post("kv/range", KEY).success();
@@ -69,7 +73,11 @@ fn large_requests_wait_for_admission() {
 
 #[test]
 fn an_idle_connection_is_evicted_before_a_watch() {
-    let server = Server::start(ClientLimits { max_connections: 2, min_idle_ms: 0, ..ClientLimits::default() });
+    let server = Server::start(ClientLimits {
+        max_connections: 2,
+        min_idle_ms: 0,
+        ..ClientLimits::default()
+    });
     let mut watch = watch(&server);
     let mut idle = connect(&server);
     assert_eq!(idle.request("GET /none", &[], "").response().0, 404);

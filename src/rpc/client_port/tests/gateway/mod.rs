@@ -14,8 +14,8 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use crate::rpc::client_port::CallEnd;
-use crate::rpc::client_port::tests::{TEST_TIMEOUT, Server};
-use crate::service::{GrpcCode, ClientLimits, Method};
+use crate::rpc::client_port::tests::{Server, TEST_TIMEOUT};
+use crate::service::{ClientLimits, GrpcCode, Method};
 use client::{Client, connect};
 
 const KEY: &str = r#"{"key":"YQ=="}"#;

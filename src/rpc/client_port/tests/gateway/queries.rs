@@ -1,4 +1,5 @@
-//! Tests of the query parameters of `/kv/KEY`. The tests that must control time are in `service/tests/plain_keys.rs`.
+//! Tests of the query parameters of `/kv/KEY`. The tests that must control time are in
+//! `service/tests/plain_keys.rs`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -10,7 +10,12 @@ use super::*;
 
 impl Client {
     /// Makes a request, and returns its status and its body.
-    pub(super) fn round_trip(&mut self, target: &str, headers: &[&str], body: &str) -> (u16, String) {
+    pub(super) fn round_trip(
+        &mut self,
+        target: &str,
+        headers: &[&str],
+        body: &str,
+    ) -> (u16, String) {
         match self.request(target, headers, body).head() {
             (status, Some(len)) if !target.starts_with("HEAD") => (status, self.text(len)),
             (status, _) => (status, String::new()),
@@ -30,7 +35,10 @@ fn a_key_is_decoded_once_and_never_normalised() {
         (&"%FF".repeat(4096), &[0xff; 4096]),
     ] {
         assert_eq!(client.round_trip(&format!("PUT /kv/{path}"), &[], " \0\n").0, 204);
-        assert_eq!(client.round_trip(&format!("GET /kv/{path}"), &[], ""), (200, " \0\n".to_owned()));
+        assert_eq!(
+            client.round_trip(&format!("GET /kv/{path}"), &[], ""),
+            (200, " \0\n".to_owned())
+        );
         let stored = client.post("kv/range", ALL_KEYS).success();
         assert_eq!(stored["count"], "1");
         assert_eq!(stored["kvs"][0]["key"], STANDARD.encode(key));
@@ -44,7 +52,8 @@ fn a_key_is_decoded_once_and_never_normalised() {
 fn preconditions_decide_each_method() {
     let server = Server::start(ClientLimits::default());
     let mut client = connect(&server);
-    // In the headers, `#` stands for the key's latest ETag. Each row also has the expected status of a read, and whether the precondition holds for a missing key.
+    // In the headers, `#` stands for the key's latest ETag. Each row also has the expected status
+    // of a read, and whether the precondition holds for a missing key.
     for (headers, read, passes_missing) in [
         ("Accept: */*", 200, true),
         ("If-Match: *", 200, false),
@@ -78,8 +87,9 @@ fn preconditions_decide_each_method() {
                 "PUT" => (if headers == "If-None-Match: *" { 201 } else { 204 }, Some("new")),
                 _ => (204, None),
             };
-            let status =
-                client.round_trip(&format!("{verb} /kv/a"), &[&headers.replace('#', &tag)], "new").0;
+            let status = client
+                .round_trip(&format!("{verb} /kv/a"), &[&headers.replace('#', &tag)], "new")
+                .0;
             let (found, value) = client.round_trip("GET /kv/a", &[], "");
             let seen = (status, (found == 200).then_some(&*value));
             assert_eq!(seen, expected, "{verb}, {headers}, exists: {exists}");
