@@ -7,7 +7,7 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, Table, presets};
 use indicatif::HumanCount;
 use mokv_sim::plan::FaultKind;
-use mokv_sim::{RunCounters, RunOutcome, Seen};
+use mokv_sim::{CoveragePoint, RunCounters, RunOutcome};
 
 use crate::args::options_for;
 use crate::sweep::{FailureAnalysis, SweepTotals};
@@ -86,7 +86,9 @@ pub(crate) fn named_counters(counters: &RunCounters) -> impl Iterator<Item = (&'
         ("locks acquired", counters.locks),
         ("milliseconds of work", counters.work_us / 1_000),
     ];
-    totals.into_iter().chain(Seen::ALL.iter().map(|(seen, name)| (*name, counters.seen[*seen])))
+    totals
+        .into_iter()
+        .chain(CoveragePoint::ALL.iter().map(|(seen, name)| (*name, counters.seen[*seen])))
 }
 
 /// Formats a simulated duration.

@@ -60,7 +60,7 @@ mod violation;
 mod workload;
 mod world;
 
-pub use invariants::{CoverageCounters, Seen};
+pub use invariants::{CoverageCounters, CoveragePoint};
 pub use mokv_checker::{checker, history};
 pub use run::{RunOutcome, run, run_until_violated};
 pub use violation::{CheckedProperty, PropertyViolation};

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::plan::{FaultKind, RunPlan};
 use super::shrink::shrink;
 use super::trace::RunTrace;
-use super::{RunCounters, RunOutcome, Seen, run};
+use super::{CoveragePoint, RunCounters, RunOutcome, run};
 
 const SEEDS: u64 = 24;
 /// Extra seeds that reach rare situations which the first `SEEDS` seeds miss.
@@ -36,7 +36,7 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
         all.watch_events > 500 && all.renewals > 100 && all.locks > 10,
         "so are the sessions: {all:?}"
     );
-    for (seen, name) in Seen::ALL {
+    for (seen, name) in CoveragePoint::ALL {
         assert!(all.seen[*seen] > 0, "there are no {name}: choose other seeds");
     }
 }

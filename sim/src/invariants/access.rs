@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::coverage::{CoverageCounters, Seen};
+use super::coverage::{CoverageCounters, CoveragePoint};
 use crate::model::{AuthStateModel, NeededPermission, StoreModel, user_of};
 use crate::requests::is_generated;
 use crate::rpc::{SimCall, SimCredential};
@@ -163,7 +163,7 @@ impl AccessChecker {
             (Request::Authenticate(request), [message]) => {
                 let login = self.check_login(request, &model.auth_versions()[min_version..])?;
                 self.logins.insert(decode::<pb::AuthenticateResponse>(message)?.token, login);
-                counts.add(Seen::Login);
+                counts.add(CoveragePoint::Login);
             }
             (Request::Watch(_), _) => {
                 for message in messages {
@@ -196,7 +196,11 @@ impl AccessChecker {
             _ => {
                 if self.check_permitted(open, &open.needs, min_version, model)? {
                     let is_write = open.method.row().mode != MethodMode::Read;
-                    counts.add(if is_write { Seen::PermittedWrite } else { Seen::PermittedRead });
+                    counts.add(if is_write {
+                        CoveragePoint::PermittedWrite
+                    } else {
+                        CoveragePoint::PermittedRead
+                    });
                 }
             }
         }
@@ -215,7 +219,7 @@ impl AccessChecker {
         let open = self.calls.remove(&id).expect("the call is open");
         let Err(Error::Store(StoreError::Auth(error))) = *result else { return Ok(()) };
         if error == AuthError::AuthFailed {
-            counts.add(Seen::RejectedLogin);
+            counts.add(CoveragePoint::RejectedLogin);
         }
         if !error.is_access_denied() {
             return Ok(());
@@ -223,7 +227,11 @@ impl AccessChecker {
 
         let login = self.login_of(&open.caller);
         let is_outdated = error == AuthError::InvalidAuthToken && login.is_some();
-        counts.add(if is_outdated { Seen::OutdatedToken } else { Seen::RejectedCall });
+        counts.add(if is_outdated {
+            CoveragePoint::OutdatedToken
+        } else {
+            CoveragePoint::RejectedCall
+        });
 
         let window = &model.auth_versions()[open.arrival_version..];
         // A write is logged with the user that the member resolved on arrival, or with none if
@@ -297,7 +305,11 @@ impl AccessChecker {
         counts: &mut CoverageCounters,
     ) -> Result<(), String> {
         if !response.cancel_reason.is_empty() {
-            counts.add(if response.created { Seen::RejectedCall } else { Seen::RevokedWatch });
+            counts.add(if response.created {
+                CoveragePoint::RejectedCall
+            } else {
+                CoveragePoint::RevokedWatch
+            });
         }
         let last = response.events.last().and_then(|event| event.kv.as_ref());
         if response.canceled || !response.created && last.is_none() {
@@ -312,7 +324,7 @@ impl AccessChecker {
         if self.check_permitted(open, std::slice::from_ref(need), min_version, model)?
             && last.is_some()
         {
-            counts.add(Seen::PermittedEvents);
+            counts.add(CoveragePoint::PermittedEvents);
         }
         Ok(())
     }

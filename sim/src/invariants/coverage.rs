@@ -7,13 +7,13 @@ macro_rules! situations {
     ($($name:ident $text:literal,)+) => {
         /// A situation whose occurrences the simulator counts, to show that a check was exercised.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Seen {
+        pub enum CoveragePoint {
             $(#[doc = $text] $name,)+
         }
 
-        impl Seen {
+        impl CoveragePoint {
             /// Every situation, with its name in reports.
-            pub const ALL: &[(Seen, &str)] = &[$((Seen::$name, $text),)+];
+            pub const ALL: &[(CoveragePoint, &str)] = &[$((CoveragePoint::$name, $text),)+];
         }
     };
 }
@@ -75,24 +75,24 @@ situations! {
 
 /// The number of times that each situation occurred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CoverageCounters([u64; Seen::ALL.len()]);
+pub struct CoverageCounters([u64; CoveragePoint::ALL.len()]);
 
 impl Default for CoverageCounters {
     fn default() -> CoverageCounters {
-        CoverageCounters([0; Seen::ALL.len()])
+        CoverageCounters([0; CoveragePoint::ALL.len()])
     }
 }
 
 impl CoverageCounters {
-    pub(crate) fn add(&mut self, point: Seen) {
+    pub(crate) fn add(&mut self, point: CoveragePoint) {
         self.0[point as usize] += 1;
     }
 }
 
-impl Index<Seen> for CoverageCounters {
+impl Index<CoveragePoint> for CoverageCounters {
     type Output = u64;
 
-    fn index(&self, point: Seen) -> &u64 {
+    fn index(&self, point: CoveragePoint) -> &u64 {
         &self.0[point as usize]
     }
 }

@@ -4,7 +4,7 @@
 //! A server cannot rely on what other machines will keep. So it may delete a log only if another
 //! directory on its own disk durably has all committed entries of that log.
 
-use super::{ClusterPoint, ClusterRecords, InvariantChecker, Seen, id_of_copy};
+use super::{ClusterPoint, ClusterRecords, CoveragePoint, InvariantChecker, id_of_copy};
 use crate::disk::{LogDeletion, LogTip};
 use crate::violation::CheckedProperty;
 use mokv::storage::ServerIdentity;
@@ -41,7 +41,7 @@ impl InvariantChecker {
         };
 
         if committed == Index(0) || kept.iter().filter_map(|log| self.point(*log)).any(covers) {
-            return self.counts.add(Seen::DeletedCopy);
+            return self.counts.add(CoveragePoint::DeletedCopy);
         }
         let detail =
             format!("n{} deletes {path} with {committed} entries, and keeps {kept:?}", at + 1);
@@ -52,7 +52,7 @@ impl InvariantChecker {
     /// cluster that results from such a recovery has the member's acknowledged writes, except those
     /// that the operator chose to lose.
     pub(crate) fn on_fenced(&mut self, id: NodeId) {
-        self.counts.add(Seen::Fenced);
+        self.counts.add(CoveragePoint::Fenced);
         if !self
             .records(self.cluster_index_of(id))
             .id

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::coverage::{CoverageCounters, Seen};
+use super::coverage::{CoverageCounters, CoveragePoint};
 use crate::model::StoreModel;
 use crate::values::{decode, lock_key};
 use crate::workload::SimRequestId;
@@ -97,7 +97,7 @@ impl LockChecker {
         let Some(calls) = self.leaving.remove(&member) else { return Ok(()) };
         for id in calls {
             self.calls.remove(&id);
-            counts.add(Seen::WithdrawnCall);
+            counts.add(CoveragePoint::WithdrawnCall);
         }
         self.check_keys(model)
     }

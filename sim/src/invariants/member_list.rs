@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CoverageCounters, Seen};
+use super::{CoverageCounters, CoveragePoint};
 use mokv::types::{Configuration, NodeId, urls_overlap};
 
 /// The last committed configuration, and the changes that were requested through etcd's member API.
@@ -50,22 +50,22 @@ impl MemberListChecker {
                 && self.claimed_by.insert(id, entry.node).is_none()
                 && id != entry.node
             {
-                counts.add(Seen::ClaimedReservation);
+                counts.add(CoveragePoint::ClaimedReservation);
             }
             if next.voters.contains(&node) && self.learners.remove(&id) {
-                counts.add(Seen::PromotedByApi);
+                counts.add(CoveragePoint::PromotedByApi);
             }
         }
 
         if !next.learners.is_disjoint(&last.voters) {
-            counts.add(Seen::Demotion);
+            counts.add(CoveragePoint::Demotion);
         }
         if next.member_list.removed_by_api != last.member_list.removed_by_api
             && last.members.keys().any(|id| next.member_list.removed_by_api.contains(&id.0))
         {
-            counts.add(Seen::RemovedByApi);
+            counts.add(CoveragePoint::RemovedByApi);
         } else if last.members.is_empty() && next.member_list.reservations().next().is_some() {
-            counts.add(Seen::AbsentInitialMember);
+            counts.add(CoveragePoint::AbsentInitialMember);
         }
 
         // A new member must not use the URL of a removed one, unless it was added again.

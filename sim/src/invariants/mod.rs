@@ -38,7 +38,7 @@ use access::AccessChecker;
 use clusters::{ClusterOrigin, DirectoryId};
 pub(crate) use clusters::{ClusterPoint, id_of_copy};
 use configurations::LoggedConfigurations;
-pub use coverage::{CoverageCounters, Seen};
+pub use coverage::{CoverageCounters, CoveragePoint};
 use durability::DurabilityChecker;
 use election::ElectionChecker;
 use leases::LeaseChecker;
@@ -318,7 +318,7 @@ impl InvariantChecker {
             self.report_if_err(CheckedProperty::Responses, responses_result);
 
             let rejected = std::mem::take(&mut self.current.responses.model.rejected);
-            rejected.iter().for_each(|_| self.counts.add(Seen::RejectedCommand));
+            rejected.iter().for_each(|_| self.counts.add(CoveragePoint::RejectedCommand));
             let access_result =
                 self.current.access.check_entry(entry, &rejected, &self.current.responses.model);
             self.report_if_err(CheckedProperty::Access, access_result);
@@ -369,7 +369,7 @@ impl InvariantChecker {
             self.non_voters.remove(&id);
         } else if is_empty {
             self.non_voters.insert(id);
-            self.counts.add(Seen::NonVoter);
+            self.counts.add(CoveragePoint::NonVoter);
         } else {
             self.allow_removal(id);
         }
@@ -390,9 +390,9 @@ impl InvariantChecker {
         let mut deleted = Vec::new();
         for (version, is_deleted) in std::mem::take(&mut self.current.responses.model.withdrawn) {
             self.counts.add(if is_deleted {
-                Seen::WithdrawnKey
+                CoveragePoint::WithdrawnKey
             } else {
-                Seen::KeyKeptAfterWithdrawal
+                CoveragePoint::KeyKeptAfterWithdrawal
             });
             deleted.extend(is_deleted.then_some(version));
         }

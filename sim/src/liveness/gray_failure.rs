@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{quorum, service, stability};
 use crate::history::{CallResult, ClientCall, OperationId, WorkloadKey};
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::rpc::SimCall;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::workload::SimRequestId;
@@ -71,7 +71,7 @@ pub(super) fn check_ready_voters_serve(world: &mut SimWorld) -> Result<(), Prope
         return Err(PropertyViolation { property: CheckedProperty::Serving, detail });
     }
     if is_not_ready(world, victim) {
-        world.invariants.counts.add(Seen::NotReadyVoter);
+        world.invariants.counts.add(CoveragePoint::NotReadyVoter);
     }
 
     super::convergence::heal_all(world);

@@ -7,7 +7,7 @@ mod partitions;
 use std::collections::BTreeMap;
 
 use self::disks::PendingCrash;
-use super::invariants::Seen;
+use super::invariants::CoveragePoint;
 use super::plan::{FaultKind, RunPlan};
 use super::server::ProcessInput;
 use super::world::{SessionPhase, SimWorld};
@@ -313,7 +313,7 @@ impl Nemesis {
 
         if world.plan.dead_after_ms > 0 && !world.plan.is_managed() && self.prng.below(2) == 0 {
             world.hosts[host].replace_machine();
-            world.invariants.counts.add(Seen::RenewedMachine);
+            world.invariants.counts.add(CoveragePoint::RenewedMachine);
         }
 
         // The first machine keeps its permission to bootstrap only if it will find the existing

@@ -12,7 +12,7 @@
 //! etcd has acknowledged may be lost.
 
 use super::SimOperator;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::{SimBackup, SimEtcd};
 
@@ -52,7 +52,7 @@ impl SimOperator<'_> {
         let outcome = self.check_outcome(true);
         etcd.check(self.world).and(outcome)?;
         self.wait_until_all_serve()?;
-        self.world.invariants.counts.add(Seen::Migration);
+        self.world.invariants.counts.add(CoveragePoint::Migration);
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 
 use super::{POLL_US, SimOperator};
 use crate::disk::DiskCorruptionKind;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::plan::{BootstrapMode, OperatorProcedure};
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::{SimRestore, SimWorld};
@@ -155,7 +155,7 @@ impl SimOperator<'_> {
         for host_id in order {
             self.start(host_id);
             if old.contains(&host_id) {
-                self.world.invariants.counts.add(Seen::ReturnedMachine);
+                self.world.invariants.counts.add(CoveragePoint::ReturnedMachine);
             }
             self.pause(MAX_STEP_PAUSE_US / 3)?;
         }
@@ -279,7 +279,7 @@ impl SimOperator<'_> {
         self.world.corrupt(host_id, DiskCorruptionKind::LostEnd);
         self.world.start(host_id);
         if self.wait(RESULT_TIMEOUT_US, |world| world.hosts[host_id].node_id != old)? {
-            self.world.invariants.counts.add(Seen::ForceWhileHealing);
+            self.world.invariants.counts.add(CoveragePoint::ForceWhileHealing);
         }
         Ok(())
     }
@@ -296,7 +296,7 @@ impl SimOperator<'_> {
         self.world.wipe(to);
         self.world.hosts[to].disk.write_image(&image);
         self.world.hosts[to].restore_origin = restore;
-        self.world.invariants.counts.add(Seen::CopiedDirectory);
+        self.world.invariants.counts.add(CoveragePoint::CopiedDirectory);
     }
 
     /// Restarts a server with `force-new-cluster`. Returns whether it created a new cluster before

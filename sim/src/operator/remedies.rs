@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use super::{POLL_US, SimOperator};
 use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::host::SimHost;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::liveness;
 use crate::server::SimServer;
 use crate::violation::{CheckedProperty, PropertyViolation};
@@ -97,7 +97,7 @@ impl SimOperator<'_> {
 
         self.world.is_replacing_cluster = false;
         self.world.hosts.iter_mut().for_each(|host| host.is_forced = false);
-        self.world.invariants.counts.add(Seen::Recovery);
+        self.world.invariants.counts.add(CoveragePoint::Recovery);
         Ok(())
     }
 
@@ -233,7 +233,7 @@ impl SimOperator<'_> {
                     .into_iter()
                     .filter_map(|dir| self.world.salvage(host_id, dir));
                 self.restore_on(host_id, saved.max_by_key(SimBackup::index))?;
-                self.world.invariants.counts.add(Seen::Salvage);
+                self.world.invariants.counts.add(CoveragePoint::Salvage);
             }
             StartRemedy::Salvage(_) => return Ok(()),
             // A member that has not written its end mark yet looks like a member of release 0.3.0,
@@ -253,7 +253,7 @@ impl SimOperator<'_> {
         }
 
         self.world.log(|| format!("n{}: the operator follows {:?}", host_id + 1, error.remedy));
-        self.world.invariants.counts.add(Seen::Remedy);
+        self.world.invariants.counts.add(CoveragePoint::Remedy);
         Ok(())
     }
 
@@ -284,7 +284,7 @@ impl SimOperator<'_> {
         if let Some((_, host_id)) =
             reports.max().filter(|_| !is_forcing && self.has_lost_majority())
         {
-            self.world.invariants.counts.add(Seen::Remedy);
+            self.world.invariants.counts.add(CoveragePoint::Remedy);
             // `force-new-cluster` takes effect only once. It works again only after a start without
             // it.
             if std::mem::take(&mut self.world.hosts[host_id].is_forced) {
@@ -309,7 +309,7 @@ impl SimOperator<'_> {
             matches!(reason, ClusterWaitReason::NoBootstrap | ClusterWaitReason::FormerMember)
         });
         if lacks_data && self.has_lost_majority() {
-            self.world.invariants.counts.add(Seen::Remedy);
+            self.world.invariants.counts.add(CoveragePoint::Remedy);
             return self.restore_on(0, None);
         }
 
@@ -319,7 +319,7 @@ impl SimOperator<'_> {
                 ClusterWaitReason::RestoredMinority { .. } | ClusterWaitReason::RestoredAgain(_)
             )
         }) {
-            self.world.invariants.counts.add(Seen::Remedy);
+            self.world.invariants.counts.add(CoveragePoint::Remedy);
             let absent = self.world.hosts.iter().filter(|host| host.server().is_none());
             Vec::from_iter(absent.map(|host| host.id))
                 .into_iter()

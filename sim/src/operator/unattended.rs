@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use super::{POLL_US, SimOperator};
 use crate::host::SimHost;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::plan::OperatorProcedure;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::{SimRestore, SimWorld};
@@ -257,7 +257,7 @@ impl SimOperator<'_> {
             }
             self.wait(2 * POLL_US, |_| false)?;
         }
-        self.world.invariants.counts.add(Seen::Unattended);
+        self.world.invariants.counts.add(CoveragePoint::Unattended);
         Ok(())
     }
 
@@ -346,7 +346,7 @@ impl SimOperator<'_> {
 
         copies.iter().for_each(|host_id| self.world.hosts[*host_id].is_retired = true);
         self.wait_until_all_serve()?;
-        self.world.invariants.counts.add(Seen::Unattended);
+        self.world.invariants.counts.add(CoveragePoint::Unattended);
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 use super::cluster::TestCluster;
 use super::recovery::BACKUP_REVISION;
 use crate::disk::{DiskCorruptionKind, StartupCrash};
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::plan::BootstrapMode;
 
 fn with_each_crash(size: usize, scenario: impl Fn(&mut TestCluster)) {
@@ -29,7 +29,7 @@ fn with_each_crash_of(bootstrap: BootstrapMode, size: usize, scenario: impl Fn(&
         let mut cluster = TestCluster::with_key(size, bootstrap, 2 * crash.ops_before_crash);
         cluster.world.hosts[0].disk.planned_crash = Some(*crash);
         scenario(&mut cluster);
-        cluster.world.invariants.counts[Seen::CrashInDirectory] > 0
+        cluster.world.invariants.counts[CoveragePoint::CrashInDirectory] > 0
     };
     assert!(crashes.take_while(strikes).count() > 10, "the scenario changes the directory");
 }

@@ -4,7 +4,7 @@
 use super::cluster::TestCluster;
 use super::recovery::BACKUP_REVISION;
 use crate::disk::StartupCrash;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::plan::BootstrapMode;
 use mokv::replica::lifecycle::startup::StartRemedy;
 use mokv::replica::{RecoveryBlocker, RecoveryPlan};
@@ -221,7 +221,7 @@ fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
         let store = cluster.replica(0).store();
         assert!(store.revision() > Revision(1 << 32), "{crash:?}");
         assert_eq!(store.first_event(), store.revision(), "{crash:?}");
-        cluster.world.invariants.counts[Seen::CrashInDirectory] > 0
+        cluster.world.invariants.counts[CoveragePoint::CrashInDirectory] > 0
     };
     assert!(crashes.take_while(strikes).count() > 50, "the force changes the directory");
 }

@@ -6,7 +6,7 @@ use std::assert_matches;
 use super::cluster::TestCluster;
 use crate::disk::{DiskCorruptionKind, StartupCrash};
 use crate::history::CallResult;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::operator::SimOperator;
 use crate::plan::{BootstrapMode, FaultKind};
 use crate::world::{SimBackup, SimRestore};
@@ -142,7 +142,9 @@ fn the_survivor_of_a_lost_majority_says_so_and_is_forced() {
         cluster.world.wipe(at);
     }
     cluster.recover();
-    assert!(cluster.world.invariants.counts[Seen::Force] == 1 && cluster.read(2, 1).is_some());
+    assert!(
+        cluster.world.invariants.counts[CoveragePoint::Force] == 1 && cluster.read(2, 1).is_some()
+    );
 }
 
 #[test]
@@ -164,7 +166,7 @@ fn a_member_that_heals_is_not_forced_and_its_salvage_has_the_data() {
     cluster.force(at);
     assert_matches!(cluster.await_start_error(at), StartRemedy::Salvage(dir) if dir.starts_with("damaged-"));
     cluster.recover();
-    assert_eq!(cluster.world.invariants.counts[Seen::Salvage], 1);
+    assert_eq!(cluster.world.invariants.counts[CoveragePoint::Salvage], 1);
     let model = cluster.world.invariants.model();
     assert_eq!(model.revision() - model.first_retained_event(), 3, "a write through each");
     let created = cluster.replica(at).store().get(b"k0").map(|key| key.fields().created);
@@ -324,7 +326,7 @@ fn of_members_that_are_forced_together_the_one_with_the_latest_log_goes_on() {
         assert_eq!(cluster.await_start_error(behind), StartRemedy::RejoinOrResume);
         assert_eq!(cluster.await_serving_revision(1 - behind), Some(later));
         cluster.run_for(20_000);
-        assert_eq!(cluster.world.invariants.counts[Seen::Force], 1);
+        assert_eq!(cluster.world.invariants.counts[CoveragePoint::Force], 1);
     }
 }
 
@@ -353,7 +355,7 @@ fn a_restore_that_an_earlier_release_has_ignored_replaces_nothing_after_any_cras
         disk.planned_crash = None;
         cluster.spawn(0);
         assert!(cluster.await_serving_revision(0) > BACKUP_REVISION, "{crash:?}");
-        cluster.world.invariants.counts[Seen::CrashInDirectory] > 0
+        cluster.world.invariants.counts[CoveragePoint::CrashInDirectory] > 0
     };
     assert!(crashes.take_while(strikes).count() > 10, "the start changes the directory");
 }

@@ -5,7 +5,7 @@ use std::assert_matches;
 
 use super::cluster::TestCluster;
 use super::recovery::{ALL, BACKUP_REVISION};
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::plan::BootstrapMode;
 use crate::server::ProcessInput;
 use mokv::replica::lifecycle::startup::StartRemedy;
@@ -102,7 +102,7 @@ fn members_that_defer_to_a_forced_recovery_stay_members_if_it_is_rejected() {
     assert_eq!(cluster.await_start_error(best), StartRemedy::RestartWithoutForce);
 
     assert_eq!([0, 1, 2, 3].map(|at| cluster.await_serving_revision(at)), [BACKUP_REVISION; 4]);
-    assert_eq!(cluster.world.invariants.counts[Seen::Force], 0);
+    assert_eq!(cluster.world.invariants.counts[CoveragePoint::Force], 0);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_member_that_defers_to_a_forced_recovery_starts_no_cluster_if_the_other_fall
 
     assert_eq!(cluster.await_start_error(second), StartRemedy::RejoinOrResume);
     assert_eq!(cluster.await_serving_revision(best), BACKUP_REVISION);
-    assert_eq!(cluster.world.invariants.counts[Seen::Force], 1);
+    assert_eq!(cluster.world.invariants.counts[CoveragePoint::Force], 1);
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn emptied_members_wait_for_a_silent_survivor_and_bootstrap_once_it_is_empty() {
     cluster.stop(0);
     (1..3).for_each(|at| cluster.restart(at));
     cluster.run_for(30_000);
-    assert_eq!(cluster.world.invariants.counts[Seen::AbandonedCluster], 0);
+    assert_eq!(cluster.world.invariants.counts[CoveragePoint::AbandonedCluster], 0);
     assert_eq!(cluster.replica(1).wait_reason(), Some(&ClusterWaitReason::DataUnreachable));
     wipe_and_start(&mut cluster, &[0]);
     assert_eq!(ALL.map(|at| cluster.await_serving_revision(at)), [None; 3]);

@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{IterationContext, ProcessAction, ProcessInput, SimServer};
 use crate::history::CallResult;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::rpc::{CallEvent, ReadSpeed, SimCall};
 use crate::violation::CheckedProperty;
 use crate::workload::SimRequestId;
@@ -86,7 +86,7 @@ impl SimOpenCall {
     fn send_grant(&mut self, request: SimRequestId, ctx: &mut IterationContext<'_>) {
         let Some(message) = self.is_lock().then(|| self.next_message()).flatten() else { return };
         if self.is_cancelled {
-            return ctx.invariants.counts.add(Seen::DroppedGrant);
+            return ctx.invariants.counts.add(CoveragePoint::DroppedGrant);
         }
         ctx.invariants.on_lock_granted(request, &message);
         ctx.actions.push(ProcessAction::Reply { request, reply: CallEvent::Message(message) });

@@ -27,7 +27,7 @@ use self::shards::{ExecutorChannel, SimWorkers};
 use self::trace_lines::{event_line, message_line};
 use super::disk::{DiskFault, LedgerBlock, SimDisk, SubmitOutcome};
 use super::history::CallResult;
-use super::invariants::{InvariantChecker, Seen};
+use super::invariants::{CoveragePoint, InvariantChecker};
 use super::plan::RunPlan;
 use super::rpc::{CallEvent, SimCall};
 use super::trace::RunTrace;
@@ -556,8 +556,10 @@ impl SimServer {
     fn read(&self, read: FileRead, ctx: &mut IterationContext<'_>) {
         let result = ctx.disk.read(read.file, read.offset, read.max_bytes);
         match read.log_reader() {
-            Some(reader) if reader == self.id => ctx.invariants.counts.add(Seen::ReplayFromDisk),
-            Some(_) => ctx.invariants.counts.add(Seen::FollowerFromDisk),
+            Some(reader) if reader == self.id => {
+                ctx.invariants.counts.add(CoveragePoint::ReplayFromDisk)
+            }
+            Some(_) => ctx.invariants.counts.add(CoveragePoint::FollowerFromDisk),
             None => {}
         }
 

@@ -13,7 +13,7 @@ use mokv::service::{
 use mokv::store::StateHash;
 
 use super::{IterationContext, ProcessAction, ProcessInput, SimServer};
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::violation::CheckedProperty;
 
 /// The longest delay of a message between executors without faults, in µs: the time to wake a
@@ -94,12 +94,12 @@ impl SimWorkers {
         ctx: &mut IterationContext<'_>,
     ) {
         match &item.message {
-            ExecutorMessage::LookUp(_) => ctx.invariants.counts.add(Seen::ShardRead),
-            ExecutorMessage::Reopen(_) => ctx.invariants.counts.add(Seen::ReopenedRead),
-            ExecutorMessage::Writes(_) => ctx.invariants.counts.add(Seen::WriteGroup),
-            ExecutorMessage::Written(_) => ctx.invariants.counts.add(Seen::GroupResults),
-            ExecutorMessage::Lend(..) => ctx.invariants.counts.add(Seen::OffloadedStream),
-            ExecutorMessage::Events(_) => ctx.invariants.counts.add(Seen::RelayedEvents),
+            ExecutorMessage::LookUp(_) => ctx.invariants.counts.add(CoveragePoint::ShardRead),
+            ExecutorMessage::Reopen(_) => ctx.invariants.counts.add(CoveragePoint::ReopenedRead),
+            ExecutorMessage::Writes(_) => ctx.invariants.counts.add(CoveragePoint::WriteGroup),
+            ExecutorMessage::Written(_) => ctx.invariants.counts.add(CoveragePoint::GroupResults),
+            ExecutorMessage::Lend(..) => ctx.invariants.counts.add(CoveragePoint::OffloadedStream),
+            ExecutorMessage::Events(_) => ctx.invariants.counts.add(CoveragePoint::RelayedEvents),
             _ => {}
         }
 

@@ -6,7 +6,7 @@
 
 use super::{SimWorld, WorldEvent};
 use crate::disk::DiskPlan;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::violation::CheckedProperty;
 
 impl SimWorld {
@@ -27,7 +27,7 @@ impl SimWorld {
             host.copy_of = Some(*from);
             host.node_id = identity;
             host.initial_cluster_size = 0;
-            self.invariants.counts.add(Seen::CopiedDirectory);
+            self.invariants.counts.add(CoveragePoint::CopiedDirectory);
             host_id
         };
         originals.iter().map(clone).collect()

@@ -4,7 +4,7 @@
 use super::SimWorld;
 use crate::disk::{DiskCorruptionKind, ExpectedRecovery};
 use crate::host::ProcessState;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 
 impl SimWorld {
     /// Kills the process of a machine, and corrupts its disk.
@@ -13,7 +13,7 @@ impl SimWorld {
         let Some(corruption) = self.hosts[host_id].disk.inject_corruption(kind) else { return };
         self.log(|| format!("n{}: {corruption:?}", host_id + 1));
         if corruption.needs_end_mark {
-            self.invariants.counts.add(Seen::CorruptLogEnd);
+            self.invariants.counts.add(CoveragePoint::CorruptLogEnd);
         }
         self.record_corruption(host_id, corruption.expected != ExpectedRecovery::Repair);
         self.hosts[host_id].expected_recovery = Some(corruption.expected);

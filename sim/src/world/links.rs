@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{SessionPhase, SimWorld, WorldEvent};
 use crate::host::{ProcessState, SimHost};
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::server::{DeliveryKind, ProcessInput, ProcessRef};
 use mokv::replica::{self, ResolvedSeeds};
 use mokv::types::{DiscoveryRequest, ForeignDial, NodeId, SuccessorCluster};
@@ -275,7 +275,7 @@ impl SimWorld {
 
         let path = (host, to.host);
         if self.network.drops(path, bytes.len()) {
-            self.invariants.counts.add(Seen::DroppedLargeMessage);
+            self.invariants.counts.add(CoveragePoint::DroppedLargeMessage);
             self.break_link(host, peer, IDLE_TIMEOUT_US);
             self.links
                 .entry((host, peer))

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::SimWorld;
 use crate::disk::{DirImage, FaultAtlas, LogTip, RestoredBackup};
-use crate::invariants::{ClusterPoint, ClusterRecords, Seen};
+use crate::invariants::{ClusterPoint, ClusterRecords, CoveragePoint};
 use mokv::backup::{self, BackupFormat, RestoreTarget};
 use mokv::replica::lifecycle::startup::{self, MemberDir, RebuiltStore};
 use mokv::storage::{DurableStorage, FileName, read_intact_parts, salvage};
@@ -175,7 +175,7 @@ impl SimWorld {
 
         let is_done = result.is_some_and(|outcome| outcome.is_ok());
         if is_done {
-            self.invariants.counts.add(Seen::RestoredCopy);
+            self.invariants.counts.add(CoveragePoint::RestoredCopy);
             self.hosts[host_id].has_pending_restore = true;
         }
         is_done
@@ -249,7 +249,7 @@ impl SimWorld {
             // flags unchanged.
             host.may_bootstrap &= !self.invariants.has_cluster() || self.invariants.is_unattended;
             if !path.is_empty() {
-                self.invariants.counts.add(Seen::EmptiedMember);
+                self.invariants.counts.add(CoveragePoint::EmptiedMember);
             }
             self.forget_server(host_id);
         }
@@ -261,7 +261,7 @@ impl SimWorld {
         let member_dir = self.hosts[host_id].disk.member_dir();
         if let Some(Ok(true)) = self.with_data_dir(host_id, |dir| startup::resume(dir, member_dir))
         {
-            self.invariants.counts.add(Seen::Resumed);
+            self.invariants.counts.add(CoveragePoint::Resumed);
         }
         self.hosts[host_id].start_error = None;
     }
@@ -284,7 +284,7 @@ impl SimWorld {
             host.disk.write_image(&image);
             host.node_id = identity;
             host.is_retired = false;
-            self.invariants.counts.add(Seen::CopiedDirectory);
+            self.invariants.counts.add(CoveragePoint::CopiedDirectory);
         }
         self.invariants.roll_back(copies.records);
         self.atlas = copies.atlas;

@@ -4,7 +4,7 @@ use super::{SimWorld, WorldEvent};
 use crate::clock::SimClock;
 use crate::disk::{DiskPlan, ExpectedRecovery, SimDisk};
 use crate::host::SimHost;
-use crate::invariants::Seen;
+use crate::invariants::CoveragePoint;
 use crate::plan::{FaultKind, MAX_HOSTS, RunPlan};
 use crate::server::{ProcessInput, SimServer};
 use mokv::types::NodeId;
@@ -79,7 +79,7 @@ impl SimWorld {
     pub(super) fn on_process_death(&mut self, host_id: usize) {
         self.log(|| format!("n{} is down", host_id + 1));
         if self.is_ahead_of_disk(host_id) {
-            self.invariants.counts.add(Seen::CrashAheadOfDisk);
+            self.invariants.counts.add(CoveragePoint::CrashAheadOfDisk);
         }
         self.close_links(host_id);
         self.hosts[host_id].end_process();

@@ -5,7 +5,7 @@
 use super::{HUNG_POLL_US, SessionPhase, SimWorld, WorldEvent};
 use crate::disk::{ExpectedRecovery, SimDataDir, SubmitOutcome};
 use crate::host::{PeerUrlSetting, PendingReplicaStart, ProcessState, SimHost, StartupProgress};
-use crate::invariants::{Seen, id_of_copy};
+use crate::invariants::{CoveragePoint, id_of_copy};
 use crate::server::ProcessInput;
 use crate::violation::CheckedProperty;
 use mokv::replica::lifecycle::startup::{
@@ -154,7 +154,7 @@ impl SimWorld {
 
         let Some(crash) = crash else { return Some(result) };
         self.log(|| format!("n{} crashes in its directory: {crash:?}", host_id + 1));
-        self.invariants.counts.add(Seen::CrashInDirectory);
+        self.invariants.counts.add(CoveragePoint::CrashInDirectory);
         self.counters.deaths += 1;
         self.hosts[host_id].disk.kill();
         if crash.loses_power {
@@ -232,16 +232,18 @@ impl SimWorld {
                 let detail = format!("n{} takes a restore over for the second time", host_id + 1);
                 self.report(CheckedProperty::Restore, detail);
             }
-            StartEvent::Imported(..) => self.invariants.counts.add(Seen::Import),
+            StartEvent::Imported(..) => self.invariants.counts.add(CoveragePoint::Import),
             StartEvent::Forced(_) if self.hosts[host_id].is_force_rejected => {
                 let detail = format!("n{} is forced by a flag that was refused", host_id + 1);
                 self.report(CheckedProperty::RejectedForce, detail);
             }
             StartEvent::Forced(_) if progress.is_recovery => {
-                self.invariants.counts.add(Seen::RecoverCommand)
+                self.invariants.counts.add(CoveragePoint::RecoverCommand)
             }
-            StartEvent::Forced(_) => self.invariants.counts.add(Seen::Force),
-            StartEvent::Adopted(_, false) => self.invariants.counts.add(Seen::ReplacedCopy),
+            StartEvent::Forced(_) => self.invariants.counts.add(CoveragePoint::Force),
+            StartEvent::Adopted(_, false) => {
+                self.invariants.counts.add(CoveragePoint::ReplacedCopy)
+            }
             _ => {}
         }
     }
@@ -433,7 +435,9 @@ impl SimWorld {
                 return self.hosts[host_id].is_retired = true;
             }
             ShutdownReason::Fenced(_) => self.invariants.on_fenced(id),
-            ShutdownReason::RestartEmpty(_) => self.invariants.counts.add(Seen::AbandonedCluster),
+            ShutdownReason::RestartEmpty(_) => {
+                self.invariants.counts.add(CoveragePoint::AbandonedCluster)
+            }
             ShutdownReason::Removed(_) | ShutdownReason::Bootstrapped(_) => {}
         }
 
@@ -442,7 +446,7 @@ impl SimWorld {
                 self.restart(host_id, None)
             }
             ShutdownReason::Removed(AfterRemoval::Rejoin(rejoin)) if is_recorded => {
-                self.invariants.counts.add(Seen::Rejoin);
+                self.invariants.counts.add(CoveragePoint::Rejoin);
                 self.hosts[host_id]
                     .rejoin
                     .insert(rejoin.clone())

@@ -53,7 +53,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..=100_000))]
     concurrency: u64,
     /// The length of the measurement
-    #[arg(long, default_value = "10s", value_parser = parse_duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_run_time)]
     duration: Duration,
     /// The number of keys, among which each call chooses at random
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=1_000_000_000))]
@@ -112,7 +112,7 @@ impl BenchArgs {
     }
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
+fn parse_run_time(text: &str) -> Result<Duration, String> {
     const YEAR: Duration = Duration::from_hours(365 * 24);
     Some(values::time_limit(text)?)
         .filter(|limit| *limit <= YEAR)

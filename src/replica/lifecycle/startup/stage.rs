@@ -56,7 +56,7 @@ pub(super) struct StagedMember {
 /// directory.
 pub(super) enum StagedOrigin {
     Parts(SnapshotPartStream),
-    File(Box<SnapshotFileSource>),
+    SnapshotFile(Box<SnapshotFileSource>),
 }
 
 /// A snapshot or backup file in the data directory, which is read and decoded in chunks.
@@ -91,7 +91,7 @@ impl SnapshotFileSource {
 
 impl StagedOrigin {
     pub(super) fn from_file(path: String) -> StagedOrigin {
-        StagedOrigin::File(
+        StagedOrigin::SnapshotFile(
             SnapshotFileSource { path, read_bytes: 0, decoder: SnapshotDecoder::new() }.into(),
         )
     }
@@ -101,7 +101,7 @@ impl StagedOrigin {
             StagedOrigin::Parts(parts) => {
                 parts.next().unwrap_or_else(|| Err(UNFINISHED.into())).map_err(StageError::State)
             }
-            StagedOrigin::File(file) => file.read(files, SnapshotDecoder::next_part),
+            StagedOrigin::SnapshotFile(file) => file.read(files, SnapshotDecoder::next_part),
         }
     }
 
@@ -112,7 +112,7 @@ impl StagedOrigin {
         files: &impl DataDirFiles,
         encoder: &mut Option<SnapshotEncoder>,
     ) -> Result<Vec<Bytes>, StageError> {
-        let (StagedOrigin::File(file), Some(open)) = (&mut *self, &mut *encoder) else {
+        let (StagedOrigin::SnapshotFile(file), Some(open)) = (&mut *self, &mut *encoder) else {
             return Ok(encode(encoder, self.next(files)?));
         };
         let (chunk, is_last) = file.read(files, |decoder| decoder.copy_part(open))?;
