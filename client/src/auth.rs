@@ -9,7 +9,7 @@ use crate::request::MAX_RESPONSE_BYTES;
 /// Defines one method of `Client` for each row. The method calls the RPC of the same name in etcd's
 /// `Auth` service.
 macro_rules! calls {
-    ($($(#[$doc:meta])+ $intent:ident $name:ident($request:ident) -> $response:ident;)+) => {
+    ($($(#[$doc:meta])+ $kind:ident $name:ident($request:ident) -> $response:ident;)+) => {
         impl Client {$(
             $(#[$doc])+
             ///
@@ -17,7 +17,7 @@ macro_rules! calls {
             /// [`Error::Invalid`] when the request conflicts with the current users and roles.
             /// After any error except [`Error::OutcomeUnknown`], nothing was changed.
             pub async fn $name(&self, request: pb::$request) -> Result<pb::$response, Error> {
-                self.call(CallKind::$intent, |attempt| {
+                self.call(CallKind::$kind, |attempt| {
                     let request = attempt.request(request.clone());
                     let client = AuthClient::new(attempt.channel);
                     let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);

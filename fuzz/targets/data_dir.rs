@@ -22,30 +22,30 @@ const SEGMENT_BYTES: u64 = 16 << 10;
 const CLUSTER: ClusterId = ClusterId(7);
 
 #[derive(Arbitrary, Debug)]
-enum Damage<'a> {
+enum Corruption<'a> {
     Overwritten { file: u8, offset: u16, bytes: &'a [u8] },
     Cut { file: u8, len_bytes: u16 },
     Lost { file: u8 },
 }
 
-fuzz_target!(|damages: Vec<Damage<'_>>| {
+fuzz_target!(|corruptions: Vec<Corruption<'_>>| {
     let mut disk = sound_directory();
-    for damage in damages {
+    for corruption in corruptions {
         let files: Vec<FileName> = disk.files().collect();
         let named = |number: u8| files.get(usize::from(number) % files.len().max(1)).copied();
-        match damage {
-            Damage::Overwritten { file, offset, bytes } => {
+        match corruption {
+            Corruption::Overwritten { file, offset, bytes } => {
                 let Some(file) = named(file) else { continue };
                 disk.corrupt(file, |contents| {
                     let rest = contents.get_mut(usize::from(offset)..).unwrap_or_default();
                     rest.iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
                 });
             }
-            Damage::ShrinkStep { file, len_bytes } => {
+            Corruption::Truncated { file, len_bytes } => {
                 let Some(file) = named(file) else { continue };
                 disk.corrupt(file, |contents| contents.truncate(len_bytes.into()));
             }
-            Damage::MissingBlock { file } => drop(named(file).map(|file| disk.lose(file))),
+            Corruption::Lost { file } => drop(named(file).map(|file| disk.lose(file))),
         }
     }
     if let Ok(found) = salvage(&disk, true) {
@@ -88,7 +88,7 @@ fn sound_directory() -> CrashDisk {
         let key = "key".into();
         let value = "value".into();
         let early = snapshot.push(&KeyValue { key, value, mod_revision: 2, ..KeyValue::default() });
-        assert!(early.is_none(), "one item fills no piece");
+        assert!(early.is_none(), "one item fills no chunk");
         let written = storage.snapshot_write(source, 0, snapshot.finish());
         execute(&mut disk, written.expect("the snapshot has begun"));
         execute(&mut disk, storage.snapshot_finish(source));

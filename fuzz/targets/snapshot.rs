@@ -5,10 +5,10 @@
 use libfuzzer_sys::fuzz_target;
 use mokv::storage::SnapshotDecoder;
 
-fuzz_target!(|pieces: Vec<&[u8]>| {
+fuzz_target!(|chunks: Vec<&[u8]>| {
     let mut decoder = SnapshotDecoder::new();
-    for piece in pieces {
-        decoder.feed(piece.to_vec());
+    for chunk in chunks {
+        decoder.feed(chunk.to_vec());
         loop {
             match decoder.next_part() {
                 Ok(Some(_)) => {}

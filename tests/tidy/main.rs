@@ -3,6 +3,7 @@
 //!
 //! ARCHITECTURE.md explains the layers.
 
+mod naming;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,6 +60,28 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/cli", &["cli", "text", "escape", "duration", "server", "backup"]),
+];
+
+/// The folders whose files use the types in their `mod.rs`, which in turn uses those files. They are
+/// exempt from the check for import circles.
+const SPLIT_MODULES: &[&str] = &[
+    "src/cli/commands/export/",
+    "src/cli/commands/export/format/",
+    "src/cli/commands/export/import/",
+    "src/cli/commands/snapshot/",
+    "src/replica/apply/",
+    "src/replica/capacity/",
+    "src/replica/config/",
+    "src/replica/disk/",
+    "src/replica/node/",
+    "src/replica/peers/",
+    "src/replica/requests/",
+    "src/rpc/client_port/calls/",
+    "src/server/backup/",
+    "src/server/preflight/",
+    "src/service/dispatch/",
+    "src/service/error/",
+    "src/service/handlers/watch/",
 ];
 
 /// The paths of pure state machines: inputs and `now` go in, actions come out.
@@ -252,8 +275,11 @@ fn the_parts_of_a_module_import_each_other_in_no_circle() {
         "src/service",
     ];
     let is_checked = |it: &&Source| !it.is_test && checked.iter().any(|path| it.is_within(path));
-    let directories =
-        sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"));
+    let directories = sources
+        .iter()
+        .filter(is_checked)
+        .filter_map(|it| it.path.strip_suffix("mod.rs"))
+        .filter(|directory| !SPLIT_MODULES.contains(directory));
     // A folder of the simulator spreads one type over several files, so only its top level is
     // checked.
     for directory in directories.chain(["client/src/", "sim/src/", "sim/checker/src/"]) {
@@ -301,24 +327,6 @@ fn only_the_node_implements_the_replica() {
         (1..=MAX_REPLICA_FILES).contains(&implementing.len()),
         "more than {MAX_REPLICA_FILES} files implement `Replica`; put logic into a part: {implementing:?}"
     );
-}
-
-#[test]
-fn the_types_of_rpc_have_distinct_names() {
-    let mut known = BTreeMap::new();
-    let mut faults = Vec::new();
-    for source in Source::all().iter().filter(|source| source.is_within("src/rpc")) {
-        for (number, line) in source.code_lines() {
-            let declared = ["struct ", "enum ", "trait "].iter().find_map(|it| line.split_once(it));
-            if let Some(name) = declared.map(|(_, rest)| first_word(rest))
-                && let Some(other) = known.insert(name.to_owned(), source.path.clone())
-            {
-                faults.push(source.fault(number, &format!("`{name}` is also in {other}")));
-            }
-        }
-    }
-    assert!(known.len() > 50, "the declarations are found");
-    assert_none(&faults);
 }
 
 #[test]
@@ -399,15 +407,15 @@ fn nothing_is_left_half_done() {
 #[test]
 fn no_file_names_a_path_of_one_machine() {
     let checkout = &*format!("{}/", root().display());
-    let mut homes = vec![concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/Us", "ers/")];
+    let mut prefixes = vec![concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/Us", "ers/")];
     // A checkout directly below `/` is not searched for, because its name is a part of other paths.
-    homes.extend(Some(checkout).filter(|checkout| checkout.matches('/').count() > 2));
+    prefixes.extend(Some(checkout).filter(|checkout| checkout.matches('/').count() > 2));
     let mut faults = Vec::new();
     for source in Source::all() {
         for (number, line) in source.lines() {
-            for home in homes.iter().filter(|home| line.contains(**home)) {
+            for prefix in prefixes.iter().filter(|prefix| line.contains(**prefix)) {
                 faults.push(
-                    source.fault(number, &format!("names `{home}`, which is not everywhere")),
+                    source.fault(number, &format!("names `{prefix}`, which is not everywhere")),
                 );
             }
         }

@@ -46,15 +46,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running archiver. It reaches its directory through a symlink, which the benchmark removes to
 /// cause an outage.
-struct ArchiverProcess {
+struct RunningArchiver {
     process: Process,
     metrics: String,
     link: PathBuf,
 }
 
-impl ArchiverProcess {
+impl RunningArchiver {
     /// Starts an archiver, and waits until it has caught up.
-    fn start(store: &BenchStore, endpoints: &str, retention: Duration) -> Result<ArchiverProcess> {
+    fn start(store: &BenchStore, endpoints: &str, retention: Duration) -> Result<RunningArchiver> {
         store::empty_directory(&store.data.join("volume"))?;
         symlink("volume", store.data.join("mount"))?;
 
@@ -66,7 +66,7 @@ impl ArchiverProcess {
         let process =
             Process::spawn(command.env("TMPDIR", &store.data), &store.data.join("archiver.log"))?;
         store::wait_for_port(&addr)?;
-        let archiver = ArchiverProcess { process, metrics: format!("http://{addr}/metrics"), link };
+        let archiver = RunningArchiver { process, metrics: format!("http://{addr}/metrics"), link };
         archiver.catch_up(store)?;
         Ok(archiver)
     }
@@ -158,7 +158,7 @@ fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
         fill(&store, count)?;
 
         // A base backup is due after half of the retention, so each load includes one.
-        let archiver = ArchiverProcess::start(
+        let archiver = RunningArchiver::start(
             &store,
             &store.members.join(","),
             if row == OUTAGE { LIMIT * 100 } else { length.max(MIN_RETENTION) },
@@ -219,7 +219,7 @@ fn fill(store: &BenchStore, count: usize) -> Result<()> {
 fn replay(bench: &mut BenchSession<'_>, count: usize) -> Result<()> {
     let store = bench.start(MOKV, &[], false)?;
     let rate = 4.0 * PUTS_PER_SECOND;
-    let archiver = ArchiverProcess::start(&store, &store.members.join(","), LIMIT * 100)?;
+    let archiver = RunningArchiver::start(&store, &store.members.join(","), LIMIT * 100)?;
     let length = Duration::from_secs_f64(count as f64 / rate);
     let endpoints = store.endpoints()?;
     let end = async {

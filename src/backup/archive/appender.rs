@@ -297,7 +297,7 @@ impl SegmentAppender {
         let Some(extent) = self.pending.as_ref().map(|segment| segment.header.extent) else {
             return Ok(());
         };
-        // Until a segment is stored, its `era` field holds the lineage of the watch that produced
+        // Until a segment is stored, its `epoch` field holds the lineage of the watch that produced
         // it.
         if self.lineage != extent.epoch {
             self.lineage = extent.epoch;

@@ -150,7 +150,7 @@ enum Command {
     /// Deletes a server's snapshots, except the newest.
     DeleteOldSnapshots(u64),
     /// Makes the next snapshot that a server receives fail its checks.
-    Damage(u64),
+    Corrupt(u64),
     /// Stops a server. Its unfinished writes are lost.
     Crash(u64),
     /// Restarts a server.
@@ -159,7 +159,7 @@ enum Command {
     BreakLink { id: u64, peer: u64 },
     /// Reports to a leader that it may delay entries and commit notifications for the follower
     /// `peer`.
-    Patient { id: u64, peer: u64 },
+    LazyCommit { id: u64, peer: u64 },
     /// Shows a server's state.
     Status(u64),
     /// Shows the terms of a server's log.
@@ -238,11 +238,11 @@ impl Script {
             Command::Persist { id, count: None } => cluster.release_disk(NodeId(*id)),
             Command::Compact { id, kept } => cluster.compact(NodeId(*id), *kept),
             Command::DeleteOldSnapshots(id) => cluster.delete_old_snapshots(NodeId(*id)),
-            Command::Damage(id) => cluster.corrupt_next_snapshot(NodeId(*id)),
+            Command::Corrupt(id) => cluster.corrupt_next_snapshot(NodeId(*id)),
             Command::Crash(id) => cluster.crash(NodeId(*id), 0, 0),
             Command::Restart(id) => cluster.start(NodeId(*id)),
             Command::BreakLink { id, peer } => cluster.break_link(NodeId(*id), NodeId(*peer)),
-            Command::Patient { id, peer } => {
+            Command::LazyCommit { id, peer } => {
                 cluster.with_raft(NodeId(*id), |raft, _| raft.set_lazy_commit(NodeId(*peer), true));
             }
             Command::Status(id) => self.show_status(*id)?,

@@ -16,7 +16,7 @@
 //! with nothing being freed.
 //!
 //! Keys may take 7/8 of the limit. The history is compacted to make space for them and for running
-//! snapshots and backups, down to 1/32 of the limit (`upkeep`). An operator can limit the keys
+//! snapshots and backups, down to 1/32 of the limit (`maintenance`). An operator can limit the keys
 //! further (`quota`).
 //!
 //! A delete needs memory for its tombstone until it is compacted, and for a tiny value that is more

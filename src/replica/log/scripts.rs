@@ -71,7 +71,7 @@ enum LogScriptCommand {
     /// Makes this server's own snapshot at this index durable.
     Snapshot(u64),
     /// Completes the creation of the spare segment.
-    Spared,
+    SpareReady,
     /// Reports that the disk has no space for the spare segment.
     Refused,
     /// Prints whether all requests are done.
@@ -113,7 +113,7 @@ impl Runner for LogScript {
                 return Ok(self.run());
             }
             LogScriptCommand::Snapshot(index) => self.take_snapshot(Index(*index)),
-            LogScriptCommand::Spared => self.storage.spare_ready(),
+            LogScriptCommand::SpareReady => self.storage.spare_ready(),
             LogScriptCommand::Refused => self.storage.spare_failed_disk_full(),
             LogScriptCommand::Idle => return Ok(self.log.is_idle().to_string()),
         }

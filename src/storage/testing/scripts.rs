@@ -84,7 +84,7 @@ enum Command {
         sectors: usize,
     },
     /// Changes one byte of a file.
-    Damage { file: String, offset: usize },
+    Corrupt { file: String, offset: usize },
     /// Undoes the last durable write at this offset, as if the disk had lost it.
     Revert { file: String, offset: u64 },
     /// Removes a file durably, to simulate its loss.
@@ -155,7 +155,7 @@ impl ScriptRunner {
                 self.crash = Some(CrashPoint { after_ops: *after_ops, sectors: *sectors });
                 Ok(String::new())
             }
-            Command::Damage { file, offset } => {
+            Command::Corrupt { file, offset } => {
                 let file = self.file(file)?;
                 self.disk.corrupt(file, |bytes| bytes[*offset] ^= 1);
                 Ok(String::new())
