@@ -1,39 +1,35 @@
 //! Handles `etcdserverpb.Watch`.
 //!
-//! In each time slice, a stream handles its client's requests, and its woken watchers read their
-//! events up to the stream's *horizon*. The horizon is the last revision that the scan for watchers
-//! has processed (`watchers.rs`). It stays fixed while a progress request is pending, so that the
-//! progress response names a revision that all watchers have reached and none has passed.
-//!
-//! The events of one revision form one message, whose length is sent first. So a large revision is
-//! read twice: once to measure it, and once to send it as fast as the client reads.
+//! In each time slice, a stream handles its client's requests (`requests.rs`), and its woken
+//! watchers read their events (`events.rs`) up to the stream's *horizon*. The horizon is the last
+//! revision that the scan for watchers has processed (`watchers.rs`). It stays fixed while a
+//! progress request is pending, so that the progress response names a revision that all watchers
+//! have reached and none has passed.
 
 mod compacted;
 mod drain;
+mod events;
 mod permissions;
+mod requests;
 mod resuming;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 use crate::service::admission::budget::BudgetPermit;
 use crate::service::call_id::SERVICE_EXECUTOR;
 use crate::service::context::{
     BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
 };
-use crate::service::error::{Error, OverloadCause};
+use crate::service::error::Error;
 use crate::service::offload::OffloadedWatchers;
 use crate::service::response::{EncodeResponse, ResponseBatch, WatchChunk};
 use crate::service::watchers::{WatchState, WatcherSlot};
-use crate::store::{
-    EventCursor, EventFilter, ResumeCheck, Store, StoreError, StoreEvents, WorkBudget,
-};
+use crate::store::{EventFilter, ResumeCheck, StoreEvents, WorkBudget};
 use crate::types::{Revision, StoreFormat};
-use compacted::ID_BYTES;
 use drain::WatchDrain;
-use permissions::check_permission;
+use events::LargeRevision;
 
 /// The watch id in a response that does not belong to a single watch.
 const NO_WATCH: i64 = -1;
@@ -41,20 +37,9 @@ const NO_WATCH: i64 = -1;
 const WATCHER_BYTES: usize = 192;
 /// An upper bound for the size of a watch response without its events.
 pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 64;
-/// The assumed size of events in JSON, as a multiple of their size in protobuf. The real factor is
-/// lower for large values, and higher for deletes.
-const JSON_SIZE_FACTOR: usize = 2;
-/// The largest message that gRPC's libraries accept.
-const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_OVERHEAD_BYTES;
 /// The next revision of a watcher that must get no events, because it is about to be resumed or
 /// ended as compacted.
 const NEVER: Revision = Revision(i64::MAX as u64);
-/// No member lags this many revisions behind its cluster. A watch that starts further ahead
-/// indicates that the store was rolled back.
-const MAX_LAG: u64 = 1_000_000_000;
-/// No store ever reaches this revision. A client that starts a watch here or later deliberately
-/// asks for no events.
-const UNREACHABLE: Revision = Revision(1 << 53);
 
 pub(crate) fn watch(
     _: &WatchRequest,
@@ -142,16 +127,6 @@ struct WatchStream {
     drain: Option<Box<WatchDrain>>,
     /// The next responses to send. They stay here while the call waits for their memory budget.
     pending: ResponseBatch<WatchChunk>,
-}
-
-/// The state of a revision whose events are too large for one time slice. The first ready watcher
-/// reads it, and the stream sends nothing else meanwhile.
-struct LargeRevision {
-    cursor: EventCursor,
-    /// The total encoded size of the watcher's events in this revision.
-    len_bytes: usize,
-    /// The bytes that are sent so far. `None` while the events are still being measured.
-    sent_bytes: Option<usize>,
 }
 
 impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
@@ -334,118 +309,6 @@ impl WatchStream {
         Ok(())
     }
 
-    fn handle_requests(&mut self, work_budget: &mut WorkBudget, cx: &mut HandlerContext<'_>) {
-        while !work_budget.is_spent() && self.progress_requested_at.is_none() {
-            let revision = cx.replica.store().revision();
-            match self.requests.pop_front() {
-                Some(RequestUnion::CreateRequest(request)) => {
-                    if let Err(cancel_reason) = self.create(&request, cx) {
-                        let rejection = response(NO_WATCH, revision, cx);
-                        self.send(WatchResponse {
-                            created: true,
-                            canceled: true,
-                            cancel_reason,
-                            ..rejection
-                        });
-                    }
-                }
-                Some(RequestUnion::CancelRequest(request)) => {
-                    self.cancel(request.watch_id, String::new(), cx)
-                }
-                Some(RequestUnion::ProgressRequest(_)) => {
-                    self.progress_requested_at = Some(revision)
-                }
-                None => return self.requests.shrink_to_fit(),
-            }
-            work_budget.spend(4, RESPONSE_OVERHEAD_BYTES);
-        }
-    }
-
-    /// Creates a watch, or returns the reason for rejecting it.
-    fn create(
-        &mut self,
-        request: &WatchCreateRequest,
-        cx: &mut HandlerContext<'_>,
-    ) -> Result<(), String> {
-        let store = cx.replica.store();
-        let start = u64::try_from(request.start_revision)
-            .map(Revision)
-            .map_err(|_| StoreError::Compacted.to_string())?;
-        let filter = EventFilter {
-            key: if request.key.is_empty() { [0].into() } else { request.key[..].into() },
-            range_end: request.range_end[..].into(),
-            omits_puts: request.filters().any(|filter| filter == FilterType::Noput),
-            omits_deletes: request.filters().any(|filter| filter == FilterType::Nodelete),
-            previous_after: request.prev_kv.then_some(store.compacted()),
-        };
-        check_permission(&filter, cx)?;
-        if !matches!(*filter.range_end, [] | [0]) && filter.key >= filter.range_end {
-            return Err("mvcc: watcher range is empty".into());
-        }
-
-        let id = match request.watch_id {
-            0 => self.choose_id(),
-            id if !self.slots.contains_key(&id) => id,
-            _ => return Err("mvcc: duplicate watch ID provided on the WatchStream".into()),
-        };
-        if !self.reserve_memory(memory_bytes(&filter)) {
-            cx.shared.rejected_watches.borrow_mut().push((filter, OverloadCause::Watches.into()));
-            return Err("too many watches; cancel some, or raise max-memory-bytes".into());
-        }
-
-        let next = if start == Revision(0) { store.revision().next() } else { start };
-        let is_compacted = next < store.first_event();
-        let is_lost = is_rolled_back(store, &filter, start);
-        let takes_fragments = request.fragment;
-        let takes_progress = request.progress_notify;
-
-        let slot = cx.watchers.add(
-            cx.id,
-            filter,
-            if is_compacted || is_lost { NEVER } else { next },
-            store.revision(),
-        );
-        let resumes_at = if start > Revision(0) { start } else { store.revision() };
-        cx.watchers[slot].state = WatchState {
-            id,
-            start,
-            resumes_at,
-            accepts_fragments: takes_fragments,
-            wants_progress: takes_progress,
-            ..WatchState::default()
-        };
-
-        self.slots.insert(id, slot);
-        self.peak_watch_count = self.peak_watch_count.max(self.slots.len());
-        // Unlike in etcd, a client may reuse the id of a watch that ended as compacted without
-        // cancelling it first.
-        if self.compacted_ids.remove(&id) {
-            self.free_memory(ID_BYTES);
-        }
-        self.future_starts.extend((start > self.horizon).then_some((start, id)));
-        self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
-
-        if is_compacted && self.begin_resuming(slot, start, cx) {
-            cx.watchers.wake(slot);
-        } else if is_compacted || is_lost {
-            self.schedule_expiry(slot, cx);
-        }
-        Ok(())
-    }
-
-    /// Returns the next unused watch id. Skips the ids of watches that ended as compacted, because
-    /// the client may still cancel those.
-    fn choose_id(&mut self) -> i64 {
-        let mut id = self.next_id;
-        let mut open = self.slots.range(id..).map(|(id, _)| *id).peekable();
-        let mut compacted = self.compacted_ids.range(id..).copied().peekable();
-        while open.next_if_eq(&id).or_else(|| compacted.next_if_eq(&id)).is_some() {
-            id += 1;
-        }
-        self.next_id = id + 1;
-        id
-    }
-
     /// Returns as many watches as one time slice visits, starting at the id `from`, and the id at
     /// which to continue.
     fn page(
@@ -459,17 +322,6 @@ impl WatchStream {
         (page, rest.next().map(|(id, _)| id))
     }
 
-    /// Ends a watch, and frees its id. As in etcd, an unknown id gets no response.
-    fn cancel(&mut self, id: i64, cancel_reason: String, cx: &mut HandlerContext<'_>) {
-        if self.remove(id, cx).is_none() && !self.compacted_ids.remove(&id) {
-            return;
-        }
-        self.free_memory(ID_BYTES);
-
-        let head = response(id, cx.replica.store().revision(), cx);
-        self.send(WatchResponse { canceled: true, cancel_reason, ..head });
-    }
-
     /// Removes a watch from the stream and returns its slot. The watcher is marked as cancelled and
     /// woken, and `read` frees it later.
     fn remove(&mut self, id: i64, cx: &mut HandlerContext<'_>) -> Option<WatcherSlot> {
@@ -479,153 +331,6 @@ impl WatchStream {
         cx.watchers[slot].state.is_cancelled = true;
         cx.watchers.wake(slot);
         Some(slot)
-    }
-
-    /// Reads the next events of a ready watcher into a response, or frees the watcher if it was
-    /// cancelled.
-    fn read(
-        &mut self,
-        slot: WatcherSlot,
-        work_budget: &mut WorkBudget,
-        cx: &mut HandlerContext<'_>,
-    ) {
-        work_budget.spend(4, 0);
-        if self.checking_from.is_some() {
-            self.cancel_if_forbidden(slot, cx);
-        }
-
-        let WatchState { id, start, is_cancelled, needs_progress: owes_progress, .. } =
-            cx.watchers[slot].state;
-        if is_cancelled {
-            self.resume_checks.remove(&slot);
-            return self.free_memory(memory_bytes(&cx.watchers.remove(slot)) - ID_BYTES);
-        }
-        if self.resume_checks.contains_key(&slot) {
-            return self.continue_resuming(slot, work_budget, cx);
-        }
-
-        let store = cx.replica.store();
-        let mut cursor = EventCursor::at(cx.watchers.next_revision(slot));
-        let Ok(events) =
-            store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, work_budget)
-        else {
-            // The events are gone, because the client was too slow or a snapshot has replaced the
-            // store.
-            self.ready.push_front(slot);
-            if !self.begin_resuming(slot, cursor.revision, cx) {
-                self.end_as_compacted(id, cx.replica.store().first_event(), cx);
-            }
-            return;
-        };
-
-        if cursor.offset > 0 {
-            // The work budget ran out within a revision. If this time slice has produced no other
-            // response, the revision counts as large, and is sent in chunks. Otherwise try again in
-            // the next slice.
-            let large = LargeRevision {
-                cursor: EventCursor::at(cursor.revision),
-                len_bytes: 0,
-                sent_bytes: None,
-            };
-            self.large = self.pending.0.is_empty().then(|| Box::new(large));
-            return self.ready.push_front(slot);
-        }
-
-        let reached = cursor.revision.prev();
-        let mut must_read_again = false;
-        if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
-            let state = &mut cx.watchers[slot].state;
-            match events.last() {
-                Some(last) => state.record_events(last.version.revision()),
-                None => {
-                    state.was_active = false;
-                    state.resumes_at = reached;
-                }
-            }
-
-            // While the stream drains, even the last event may be too old to resume from. The
-            // watcher then reads again, to send a progress response.
-            must_read_again = !events.is_empty() && self.is_at_risk(state.resumes_at);
-            state.needs_progress = must_read_again;
-            work_budget.spend(0, RESPONSE_OVERHEAD_BYTES);
-            self.pending.0.push(WatchChunk::new(events).with_head(response(id, reached, cx), 0));
-        }
-
-        cx.watchers.advance(slot, cursor.revision);
-        if reached < self.horizon || must_read_again {
-            self.ready.push_back(slot)
-        } else {
-            cx.watchers.park_or_wake(slot)
-        }
-    }
-
-    /// Continues with a large revision: first measures its events, and then sends them as one
-    /// message in chunks, or as etcd's fragments if the watch accepts those.
-    fn continue_large(
-        &mut self,
-        mut large: Box<LargeRevision>,
-        work_budget: &mut WorkBudget,
-        cx: &mut HandlerContext<'_>,
-    ) -> Result<(), Error> {
-        let slot = self.ready[0];
-        let revision = large.cursor.revision;
-        let watcher = &cx.watchers[slot];
-        let part = match cx.replica.store().read_events(
-            &watcher.filter,
-            &mut large.cursor,
-            revision,
-            work_budget,
-        ) {
-            Ok(events) => WatchChunk::new(events),
-            // The events are gone, but nothing was sent yet. The watcher's next read ends the watch
-            // as compacted.
-            Err(_) if large.sent_bytes.is_none() => return Ok(()),
-            Err(_) => return Err(Error::ReadEnded),
-        };
-
-        let Some(sent_bytes) = large.sent_bytes else {
-            large.len_bytes += part.len_bytes();
-            if large.cursor.revision > revision {
-                large.cursor = EventCursor::at(revision);
-                large.sent_bytes = Some(0);
-            }
-            self.large = Some(large);
-            return Ok(());
-        };
-
-        let later_bytes = large.len_bytes - sent_bytes - part.len_bytes();
-        let head = response(watcher.state.id, revision, cx);
-        match part.len_bytes() {
-            0 => {}
-            _ if watcher.state.accepts_fragments
-                && large.len_bytes > cx.shared.limits.txn.bytes =>
-            {
-                self.pending
-                    .0
-                    .push(part.with_head(WatchResponse { fragment: later_bytes > 0, ..head }, 0));
-            }
-            _ if large.len_bytes > MAX_MESSAGE_BYTES => {
-                return Err(StoreError::LargeResponse.into());
-            }
-            _ if sent_bytes == 0 => {
-                self.gathered_bytes =
-                    if cx.state.copies_values { JSON_SIZE_FACTOR * large.len_bytes } else { 0 };
-                self.pending.0.push(part.with_head(head, later_bytes));
-            }
-            _ => self.pending.0.push(part),
-        }
-
-        if later_bytes == 0 {
-            if large.len_bytes > 0 {
-                cx.watchers[slot].state.record_events(revision);
-            }
-            cx.watchers.advance(slot, revision.next());
-            self.ready.rotate_left(1);
-        } else {
-            large.sent_bytes = Some(large.len_bytes - later_bytes);
-            self.large = Some(large);
-        }
-        Ok(())
     }
 
     /// Continues the periodic progress notifications: wakes the next watchers that requested them
@@ -665,15 +370,6 @@ impl WatchStream {
     fn send(&mut self, response: WatchResponse) {
         self.pending.0.push(WatchChunk::new(StoreEvents::new()).with_head(response, 0));
     }
-}
-
-/// Returns whether a watch starts so far ahead of the store that an operator must have replaced the
-/// data by an earlier state. Such a watch would stay silent forever, so it is ended as compacted.
-///
-/// Returns false if the store has no key in the watched range. The store may then have come back
-/// empty by accident, and leaving the watch open lets its client keep its copy of the keys.
-fn is_rolled_back(store: &Store, filter: &EventFilter, start: Revision) -> bool {
-    start.0 > store.revision().0 + MAX_LAG && start < UNREACHABLE && store.has_key_in(filter)
 }
 
 fn response(watch_id: i64, revision: Revision, cx: &HandlerContext<'_>) -> WatchResponse {
