@@ -111,6 +111,21 @@ impl CallRecorder {
         }
     }
 
+    /// Counts a call that has ended. `last_bytes` is the size of its last response.
+    fn count_end(
+        &mut self,
+        call: &ServiceCall,
+        outcome: CallOutcome,
+        last_bytes: u64,
+        took_ms: u64,
+    ) {
+        let is_error = outcome != CallOutcome::Ok
+            && (outcome != CallOutcome::Cancelled || !call.method().is_endless());
+        let bytes = u64::from(call.envelope.head.request_bytes) + last_bytes;
+        let calls = u64::from(!call.trace.has_requests);
+        self.count(call, [calls, bytes, took_ms, is_error.into()].map(|amount| amount as f64));
+    }
+
     /// Adds `usage` (calls, bytes, milliseconds and errors) to the counters of `mokv top`, if they
     /// are active.
     fn count(&mut self, call: &ServiceCall, usage: [f64; 4]) {
@@ -249,14 +264,11 @@ impl ClientService {
         let outcome = outcome(call, result);
         let last_bytes =
             result.iter().flatten().map(EncodeResponse::len_bytes).sum::<usize>() as u64;
-        let is_error = outcome != CallOutcome::Ok
-            && (outcome != CallOutcome::Cancelled || !method.is_endless());
         let took_ms = if has_latency(method) { times.total_ms() } else { 0 };
-        let bytes = u64::from(call.envelope.head.request_bytes) + last_bytes;
-        let calls = u64::from(!call.trace.has_requests);
-        self.recorder
-            .count(call, [calls, bytes, took_ms, is_error.into()].map(|amount| amount as f64));
+        self.recorder.count_end(call, outcome, last_bytes, took_ms);
 
+        let may_have_changed =
+            is_admin_change(method) && matches!(outcome, CallOutcome::Ok | CallOutcome::Unknown(_));
         let mut draft_record = call.trace.draft.take();
         let auth = self.replica.store().auth();
         let finish = |draft_record: Option<Box<CallRecord>>| {
@@ -272,9 +284,7 @@ impl ClientService {
             // A name that matches no user may contain a password, so it is truncated. A change that
             // may have been executed is exempt, because it may have just added or deleted that
             // user.
-            if !(is_admin_change(method)
-                && matches!(outcome, CallOutcome::Ok | CallOutcome::Unknown(_)))
-            {
+            if !may_have_changed {
                 record.subject.truncate_unknown_users(auth);
             }
             record
@@ -284,25 +294,18 @@ impl ClientService {
             self.recorder.slow.add(method, took_ms, || *finish(draft_record.clone()));
         }
 
-        let log_reason = match outcome {
-            CallOutcome::Ok | CallOutcome::Unknown(_) if is_admin_change(method) => {
-                Some(LogReason::Change)
-            }
-            _ if is_failed_login => {
-                self.recorder.count_failed_login(now_ms).then_some(LogReason::FailedLogin)
-            }
-            _ => None,
+        let log_reason = if may_have_changed {
+            Some(LogReason::Change)
+        } else if is_failed_login {
+            self.recorder.count_failed_login(now_ms).then_some(LogReason::FailedLogin)
+        } else {
+            None
         };
         self.actions.extend(
             log_reason.map(|reason| ServiceAction::Log(reason, finish(draft_record.clone()))),
         );
 
-        let is_rejection = matches!(outcome, CallOutcome::Refused(_));
-        if limits.audit_enabled
-            && (is_write(&call.envelope.request)
-                || is_administrative(&call.envelope.request)
-                || is_rejection)
-        {
+        if limits.audit_enabled && is_audited(&call.envelope.request, outcome) {
             self.actions
                 .push_back(ServiceAction::Log(LogReason::Audit, finish(draft_record.take())));
         }
@@ -363,6 +366,11 @@ impl ClientService {
 /// Returns whether a call with these times belongs in the log of slow calls.
 pub(super) fn is_slow(times: CallTimes, limits: &ClientLimits) -> bool {
     times.total_ms() > limits.slow_call_ms || u64::from(times.store_ms) > limits.slow_store_ms
+}
+
+/// Returns whether a call belongs in the audit log.
+fn is_audited(request: &Request, outcome: CallOutcome) -> bool {
+    is_write(request) || is_administrative(request) || matches!(outcome, CallOutcome::Refused(_))
 }
 
 /// Returns whether the duration of a call of this method reflects the server's speed. Calls of the
