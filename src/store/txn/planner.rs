@@ -376,7 +376,8 @@ impl TxnPlanner {
             Ok(mut reading) => {
                 // Without a limit, sorting does not change the response's size. Skip it unless this
                 // read's results become the response.
-                reading.results.is_unsorted = limit <= 0 && !self.reuses_results(delete.is_some());
+                reading.results.is_unsorted =
+                    limit <= 0 && (delete.is_some() || !self.reuses_results());
                 let stage = if is_range { ReadStage::Widen(0) } else { ReadStage::Charge };
                 let read = TxnRead { reading, delete, limit, max_bytes, visits: 0, stage };
                 self.tasks.push(PlannerTask::Read(Box::new(read)));
@@ -398,7 +399,7 @@ impl TxnPlanner {
         pause_at: u64,
     ) -> Result<(), StoreError> {
         let TxnRead { reading, delete, limit, max_bytes, visits, stage } = &mut *read;
-        let reuses_results = self.reuses_results(delete.is_some());
+        let reuses_results = delete.is_none() && self.reuses_results();
         match stage {
             ReadStage::Widen(next) if can_widen(&reading.request) && *next < self.deletes.len() => {
                 let overlap = max_overlap(&reading.request, &self.deletes[*next], store);
@@ -411,23 +412,11 @@ impl TxnPlanner {
                 *stage = ReadStage::Charge;
             }
             ReadStage::Widen(_) => {
-                // Each later event may have deleted a key of the range, so the past range had at
-                // most the current keys plus one per event.
-                let later = store.events_after(reading.revision()).len();
-                let most = current_visits(reading, store) + later;
-                let most = most.min(self.visits_left.saturating_add(1));
+                let most = self.max_past_visits(reading, store);
                 *stage = ReadStage::CountPast { next: reading.request.key.clone(), most };
             }
             ReadStage::CountPast { next, most } => {
-                let end = upper_bound(&reading.request.range_end);
-                let keys = store.sorted_index().range_at(next, end, store.retention.compacted);
-                let paused = store.work.walk(keys, pause_at, |newest| {
-                    let is_kept =
-                        !newest.is_deleted() || newest.revision() > store.retention.compacted;
-                    *visits += usize::from(is_kept && *visits < *most);
-                    *visits < *most
-                });
-                match paused.map(copy_key) {
+                match count_past(&reading.request, next, *most, visits, store, pause_at) {
                     Some(key) => *next = key,
                     None => {
                         self.charge(*visits)?;
@@ -469,10 +458,19 @@ impl TxnPlanner {
         Ok(())
     }
 
-    /// Returns whether the results that a read finds during planning can be used as its response.
+    /// Returns the number of keys at which the count for a read of a past revision may stop.
+    fn max_past_visits(&self, reading: &RangeRead, store: &Store) -> usize {
+        // Each later event may have deleted a key of the range, so the past range had at most the
+        // current keys plus one per event.
+        let later = store.events_after(reading.revision()).len();
+        let most = current_visits(reading, store) + later;
+        most.min(self.visits_left.saturating_add(1))
+    }
+
+    /// Returns whether the results that a range finds during planning can be used as its response.
     /// That is so if a client waits for them and no write of the transaction precedes the read.
-    fn reuses_results(&self, is_delete: bool) -> bool {
-        self.responds && !is_delete && self.puts.is_empty() && self.deletes.is_empty()
+    fn reuses_results(&self) -> bool {
+        self.responds && self.puts.is_empty() && self.deletes.is_empty()
     }
 
     /// Returns the total size of the transaction's earlier puts that fall within `range`.
@@ -491,7 +489,7 @@ impl TxnPlanner {
         self.add_read_bytes(reading.results.encoded_bytes + put_bytes);
         match delete {
             Some(delete) => self.plan_delete(delete),
-            None if self.reuses_results(false) => {
+            None if self.reuses_results() => {
                 reading.finish();
                 self.plan.push_back(TxnStep::Respond(Box::new(reading), Vec::new()));
             }
@@ -499,6 +497,26 @@ impl TxnPlanner {
             None => {}
         }
     }
+}
+
+/// Adds to `visits` the keys from `start` on that `range` may have had at a past revision, until
+/// `visits` reaches `most`. Returns the key at which to continue if the count has paused.
+fn count_past(
+    range: &RangeRequest,
+    start: &[u8],
+    most: usize,
+    visits: &mut usize,
+    store: &Store,
+    pause_at: u64,
+) -> Option<Bytes> {
+    let end = upper_bound(&range.range_end);
+    let keys = store.sorted_index().range_at(start, end, store.retention.compacted);
+    let paused = store.work.walk(keys, pause_at, |newest| {
+        let is_kept = !newest.is_deleted() || newest.revision() > store.retention.compacted;
+        *visits += usize::from(is_kept && *visits < most);
+        *visits < most
+    });
+    paused.map(copy_key)
 }
 
 /// Returns whether all top-level operations are range reads. A nested transaction never counts,
