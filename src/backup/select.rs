@@ -113,7 +113,7 @@ impl PartSelector {
 /// # Errors
 /// When the source cannot be read again.
 pub fn load(parts: SnapshotParts) -> Result<Store, BackupError> {
-    let mut store = Store::new(0, false, usize::MAX);
+    let mut store = Store::new(0, usize::MAX);
     for part in parts {
         match part? {
             SnapshotPart::Header { meta, compacted, .. } => {

@@ -12,7 +12,7 @@ use super::limits::fits_limits;
 use super::select::SnapshotParts;
 use super::source::{BackupFormat, CHUNK_BYTES};
 use crate::storage::{SnapshotEncoder, SnapshotPart};
-use crate::store::{ReaderKind, Store, Version, ViewPage, messages};
+use crate::store::{KeyValueContent, ReaderKind, Store, Version, ViewPage, messages};
 use crate::types::{ClusterId, HistoryStart, SnapshotMeta};
 
 /// The maximum number of bytes of the file in one gRPC message. Most clients reject messages above
@@ -138,7 +138,7 @@ impl BackupWriter {
         self.chunks.extend(snapshot.push_leases(&page.leases));
         self.chunks.extend(page.auth.map(|part| snapshot.push_auth(&part)));
         self.chunks.extend(page.section.and_then(|part| snapshot.push_section(&part)));
-        let items = messages(&page.versions, true);
+        let items = messages(&page.versions, KeyValueContent::Full);
         self.chunks.extend(items.iter().filter_map(|item| snapshot.push(item)));
         self.chunks.extend(page.claims.iter().map(|part| snapshot.push_claims(part)));
     }

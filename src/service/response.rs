@@ -14,7 +14,7 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 use smallvec::SmallVec;
 
 use crate::proto::etcdserverpb::{RangeResponse, WatchResponse};
-use crate::store::{StoreEvent, StoreEvents, Version};
+use crate::store::{KeyValueContent, StoreEvent, StoreEvents, Version};
 
 /// Values of at least this size are sent in watch events without being copied.
 const SHARED_VALUE_BYTES: usize = 4 << 10;
@@ -94,15 +94,16 @@ impl EncodeResponse for GetResponses {
 pub struct KeyValues {
     tag: u8,
     versions: SmallVec<Version, 1>,
-    keys_only: bool,
+    content: KeyValueContent,
     len_bytes: usize,
 }
 
 impl KeyValues {
     pub(super) fn new(tag: u8, versions: SmallVec<Version, 1>, keys_only: bool) -> KeyValues {
-        let field_bytes = |version| delimited_len(len_of(&key_value(version, keys_only)));
+        let content = KeyValueContent::keys_only_if(keys_only);
+        let field_bytes = |version| delimited_len(len_of(&key_value(version, content)));
         let len_bytes = versions.iter().map(field_bytes).sum();
-        KeyValues { tag, versions, keys_only, len_bytes }
+        KeyValues { tag, versions, content, len_bytes }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -111,7 +112,7 @@ impl KeyValues {
 
     fn put(&self, out: &mut BytesMut) {
         for version in &self.versions {
-            put_message(self.tag, &key_value(version, self.keys_only), out);
+            put_message(self.tag, &key_value(version, self.content), out);
         }
     }
 }
@@ -298,20 +299,20 @@ impl EncodeResponse for WatchChunk {
 
     fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
         self.put_with(out, prefix, |tag, version, out| {
-            put_message(tag, &key_value(version, false), out)
+            put_message(tag, &key_value(version, KeyValueContent::Full), out)
         });
     }
 
     fn put_sharing(&self, out: &mut BytesMut, prefix: WritePrefixFn, chunks: &mut VecDeque<Bytes>) {
         const VALUE: u8 = 5;
         self.put_with(out, prefix, |tag, version, out| {
-            let fields = key_value(version, false);
+            let fields = key_value(version, KeyValueContent::Full);
             let value_bytes = version.value().len();
             if value_bytes < SHARED_VALUE_BYTES {
                 return put_message(tag, &fields, out);
             }
             put_delimiter(tag, len_of(&fields), out);
-            put_fields(&key_value(version, true), out);
+            put_fields(&key_value(version, KeyValueContent::KeysOnly), out);
             put_delimiter(VALUE, value_bytes, out);
             chunks.extend([out.split().freeze(), version.shared_value()]);
         });
@@ -344,14 +345,16 @@ fn get_response(version: &Version) -> [ProtoField<'_>; 3] {
 
 /// Returns the fields of an `mvccpb.KeyValue`.
 #[inline]
-fn key_value(version: &Version, keys_only: bool) -> [ProtoField<'_>; 6] {
+fn key_value(version: &Version, content: KeyValueContent) -> [ProtoField<'_>; 6] {
     let item = version.fields();
     [
         ProtoField::Bytes(item.key),
         ProtoField::Number(item.created.0),
         ProtoField::Number(item.revision.0),
         ProtoField::Number(item.writes),
-        ProtoField::Bytes(item.value.filter(|_| !keys_only).unwrap_or_default()),
+        ProtoField::Bytes(
+            item.value.filter(|_| content == KeyValueContent::Full).unwrap_or_default(),
+        ),
         ProtoField::Number(item.lease.cast_unsigned()),
     ]
 }
@@ -361,7 +364,7 @@ fn event_type(event: &StoreEvent) -> [ProtoField<'_>; 1] {
 }
 
 fn event_len(event: &StoreEvent) -> usize {
-    let len = |version| delimited_len(len_of(&key_value(version, false)));
+    let len = |version| delimited_len(len_of(&key_value(version, KeyValueContent::Full)));
     len_of(&event_type(event)) + len(&event.version) + event.previous.as_ref().map_or(0, len)
 }
 
@@ -446,7 +449,7 @@ mod tests {
             let summary = RangeResponse { count: 7, more: true, ..RangeResponse::default() };
             let versions = vec![version.clone(); 2].into();
             let parts = [SmallRange::new(summary.clone(), versions, keys_only)];
-            let kvs = messages(&[version.clone(), version], !keys_only);
+            let kvs = messages(&[version.clone(), version], KeyValueContent::keys_only_if(keys_only));
             prop_assert_eq!(decoded::<RangeResponse>(&parts), RangeResponse { kvs, ..summary });
         }
     }

@@ -90,7 +90,7 @@ mod tests {
     use crate::types::{Command, LeaseCommand, StoreFormat};
 
     fn store(hash_seed: u64) -> Store {
-        let mut store = Store::new(hash_seed, false, 8);
+        let mut store = Store::new(hash_seed, 8);
         store.apply(&Command::Upgrade(StoreFormat::LATEST));
         for key in ["a", "b", "a"] {
             store.apply(&Command::Set { key: key.into(), value: "value".into() });

@@ -80,8 +80,8 @@ pub use txn::cost_estimate::{TxnCost, max_copied_bytes};
 pub use txn::planner::MAX_TXN_VISITS;
 pub use txn::read_only_txn::ReadOnlyTxn;
 pub use txn::validate::{TxnDeletes, TxnLimits, check_range, check_txn, deletes_own_put};
-pub use txn::{has_puts, is_read_only};
-pub use version::{StateHash, Version, VersionFields, key_memory_bytes, messages};
+pub use txn::{TxnResponseMode, has_puts, is_read_only};
+pub use version::{KeyValueContent, StateHash, Version, VersionFields, key_memory_bytes, messages};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::{Command, HistoryStart, MAX_KEY_BYTES, Revision, StoreFormat, UserId};
@@ -256,12 +256,10 @@ pub enum StoreError {
 impl Store {
     /// Creates an empty store.
     ///
-    /// `hash_seed` seeds the hash tables, and affects only the memory layout. If
-    /// `publishes_changes` is true, the store collects new versions for the workers' shards.
-    /// `trim_steps` is the number of events that one call of [`trim`](Store::trim) visits when
-    /// there are no writes.
+    /// `hash_seed` seeds the hash tables, and affects only the memory layout. `trim_steps` is the
+    /// number of events that one call of [`trim`](Store::trim) visits when there are no writes.
     #[must_use]
-    pub fn new(hash_seed: u64, publishes_changes: bool, trim_steps: usize) -> Store {
+    pub fn new(hash_seed: u64, trim_steps: usize) -> Store {
         Store {
             format: StoreFormat::FIRST,
             revision: Revision(0),
@@ -282,9 +280,16 @@ impl Store {
             is_loading: false,
             is_corrupt: Cell::new(false),
             sizes: LiveSizes::default(),
-            changes: publishes_changes.then(PublishedChanges::default),
+            changes: None,
             counts: StoreCounters::default(),
         }
+    }
+
+    /// Sets whether a new store collects new versions for the workers' shards. By default it does
+    /// not.
+    #[must_use]
+    pub fn with_published_changes(self, is_enabled: bool) -> Store {
+        Store { changes: is_enabled.then(PublishedChanges::default), ..self }
     }
 
     /// Sets the capacity of a new store's summary of deletes. The simulator uses a small one, so
@@ -296,25 +301,25 @@ impl Store {
 
     /// Applies a log command to completion, without pausing.
     pub fn apply(&mut self, command: &Command) -> ApplyOutcome {
-        self.begin(command.clone(), true, u64::MAX).expect("the work is not limited")
+        self.begin(command.clone(), TxnResponseMode::Build, u64::MAX)
+            .expect("the work is not limited")
     }
 
     /// Applies a command whose result is not needed, and then frees all compacted history.
     pub fn replay(&mut self, command: Command) {
-        self.begin(command, false, u64::MAX);
+        self.begin(command, TxnResponseMode::Skip, u64::MAX);
         while self.trim() {}
     }
 
     /// Applies a command until the store's [work](Store::work) reaches `pause_at`. Returns `None`
-    /// if the command paused and must be [resumed](Store::resume). If `responds` is false, no
-    /// response is built for a transaction.
+    /// if the command paused and must be [resumed](Store::resume).
     ///
     /// # Panics
     /// When another command is paused.
     pub fn begin(
         &mut self,
         command: Command,
-        responds: bool,
+        mode: TxnResponseMode,
         pause_at: u64,
     ) -> Option<ApplyOutcome> {
         if let Some((user, key, value)) = command.as_set() {
@@ -339,7 +344,7 @@ impl Store {
 
         let result = match command {
             Command::Delete { key } => Ok(self.apply_delete(&key, next)),
-            Command::Txn(request) => match self.begin_txn(*request, responds) {
+            Command::Txn(request) => match self.begin_txn(*request, mode) {
                 Ok(txn) => return self.continue_txn(txn, pause_at),
                 Err(error) => Err(error),
             },
@@ -384,14 +389,14 @@ impl Store {
     pub fn begin_next(
         &mut self,
         commands: &mut PrefetchedCommands<'_>,
-        responds: bool,
+        mode: TxnResponseMode,
         pause_at: u64,
     ) -> Option<ApplyOutcome> {
         const CHECKED: &str = "an entry's commands were checked before it was proposed";
         let (command, hash) = commands.next(self).expect(CHECKED);
         match command.as_set() {
             Some((user, key, value)) => Some(self.apply_put(user, hash, key, value)),
-            None => self.begin(command.decode().expect(CHECKED), responds, pause_at),
+            None => self.begin(command.decode().expect(CHECKED), mode, pause_at),
         }
     }
 
@@ -427,7 +432,11 @@ impl Store {
         self.counts
     }
 
-    fn begin_txn(&mut self, request: TxnRequest, responds: bool) -> Result<RunningTxn, StoreError> {
+    fn begin_txn(
+        &mut self,
+        request: TxnRequest,
+        mode: TxnResponseMode,
+    ) -> Result<RunningTxn, StoreError> {
         // Validate again: a faulty peer may have logged the transaction without checking it.
         self.work.charge(1 + check_txn(&request, TxnLimits::for_format(self.format))?);
         if self.format < StoreFormat::PUT_THEN_DELETE && deletes_own_put(&request) {
@@ -455,7 +464,7 @@ impl Store {
             self.counts.txns += 1;
         }
 
-        Ok(RunningTxn::new(request, responds, self))
+        Ok(RunningTxn::new(request, mode, self))
     }
 
     fn continue_txn(&mut self, mut txn: RunningTxn, pause_at: u64) -> Option<ApplyOutcome> {

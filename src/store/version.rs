@@ -297,10 +297,28 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
+/// The parts of a version that a `KeyValue` message contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyValueContent {
+    /// The key, its metadata and its value.
+    Full,
+    /// The key and its metadata, without the value.
+    KeysOnly,
+}
+
+impl KeyValueContent {
+    /// Converts the `keys_only` flag of a request.
+    #[must_use]
+    pub fn keys_only_if(keys_only: bool) -> KeyValueContent {
+        if keys_only { KeyValueContent::KeysOnly } else { KeyValueContent::Full }
+    }
+}
+
 /// Converts versions to protobuf messages. Keys and small values are copied into one shared buffer,
-/// which is much faster than one allocation each. If `has_values` is false, the values are omitted.
+/// which is much faster than one allocation each.
 #[must_use]
-pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
+pub fn messages(versions: &[Version], content: KeyValueContent) -> Vec<KeyValue> {
+    let has_values = content == KeyValueContent::Full;
     let is_shared = |version: &Version| version.value_bytes() >= MIN_SHARED_BYTES;
     let value_bytes = |version: &Version| {
         if has_values && !is_shared(version) { version.value_bytes() } else { 0 }
@@ -437,7 +455,7 @@ mod tests {
             };
             let version = Version::new(&item);
             prop_assert_eq!(version.fields(), item);
-            let messages = messages(&[version.clone(), version.clone()], true);
+            let messages = messages(&[version.clone(), version.clone()], KeyValueContent::Full);
             prop_assert_eq!(messages.iter().map(Version::from).collect::<Vec<_>>(), [version.clone(), version]);
         }
     }

@@ -353,7 +353,7 @@ async fn a_revision_without_a_change_is_an_error() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     let path = cluster.directory().join("gap.mokv");
-    let mut store = mokv::store::Store::new(0, false, 1);
+    let mut store = mokv::store::Store::new(0, 1);
     store.begin_load(
         Revision(5),
         Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(0) }),

@@ -213,7 +213,7 @@ fn an_outdated_server_joins_once_it_is_upgraded() {
 fn the_history_of_a_log_in_the_first_format_begins_with_its_upgrade() {
     let set = |value: &'static str| Command::Set { key: "a".into(), value: value.into() };
     let delete = Command::Delete { key: "missing".into() };
-    let mut store = Store::new(0, false, usize::MAX);
+    let mut store = Store::new(0, usize::MAX);
     let mut model = StoreModel::default();
 
     for command in [set("1"), set("2"), delete, Command::Upgrade(NEW), set("3")] {

@@ -19,7 +19,7 @@ use super::bolt::BoltWriter;
 use super::{ETCD_STORAGE_VERSION, LeaseRecord};
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
-use crate::store::{Store, Version, ViewPage, messages};
+use crate::store::{KeyValueContent, Store, Version, ViewPage, messages};
 use crate::types::{AuthSnapshotPart, Revision, RevisionBump, SnapshotMeta};
 
 /// All buckets of etcd, in the order of their names.
@@ -68,7 +68,9 @@ impl SortedRun {
 
     fn item(&self, position: usize) -> Option<KeyValue> {
         match self {
-            SortedRun::Stored(versions) => messages(&versions[position..=position], true).pop(),
+            SortedRun::Stored(versions) => {
+                messages(&versions[position..=position], KeyValueContent::Full).pop()
+            }
             SortedRun::Oversized(items) => items.get(position).cloned(),
         }
     }

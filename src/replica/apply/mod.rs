@@ -28,7 +28,9 @@ use super::failure::RequestFailure;
 use super::output::ReplicaOutput;
 use super::requests::{PendingRequests, WriteWaiter};
 use crate::storage::{SnapshotEncoder, SnapshotPart};
-use crate::store::{ApplyOutcome, PrefetchedCommands, ReaderKind, Store, StoreView};
+use crate::store::{
+    ApplyOutcome, PrefetchedCommands, ReaderKind, Store, StoreView, TxnResponseMode,
+};
 use crate::types::{
     ClusterId, CommandIter, Configuration, Entry, EntryKind, HistoryStart, Index, SnapshotMeta,
     StoreFormat,
@@ -131,7 +133,8 @@ impl<R> StoreApplier<R> {
         now_ms: u64,
     ) -> StoreApplier<R> {
         StoreApplier {
-            store: Store::new(config.hash_seed, config.publishes_changes, config.tuning.trim_steps)
+            store: Store::new(config.hash_seed, config.tuning.trim_steps)
+                .with_published_changes(config.publishes_changes)
                 .with_summary_ranges(config.tuning.summary_ranges),
             applied,
             backlog: ApplyBacklog::new(),
@@ -313,7 +316,8 @@ impl<R> StoreApplier<R> {
                     at == applied_count
                         && matches!(waiter, WriteWaiter::Local(_) | WriteWaiter::Delegated { .. })
                 });
-                self.store.begin_next(&mut upcoming, responds, until)
+                let mode = if responds { TxnResponseMode::Build } else { TxnResponseMode::Skip };
+                self.store.begin_next(&mut upcoming, mode, until)
             };
             let Some(applied) = applied else { break };
 

@@ -13,7 +13,7 @@ use crate::replica::action::{DiskQueue, ReplicaEvent, TraceStep};
 use crate::replica::log::LogRequest;
 use crate::replica::output::ReplicaOutput;
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotSource};
-use crate::store::{Store, StoreView, messages};
+use crate::store::{KeyValueContent, Store, StoreView, messages};
 use crate::types::{Index, LogSpace, SnapshotMeta};
 
 const SOURCE: SnapshotSource = SnapshotSource::Local;
@@ -232,7 +232,7 @@ impl ReplicaPersistence {
 
         let mut chunks = Vec::from_iter(encoder.push_leases(&page.leases));
         chunks.extend(page.auth.map(|part| encoder.push_auth(&part)));
-        for item in messages(&page.versions, true) {
+        for item in messages(&page.versions, KeyValueContent::Full) {
             chunks.extend(encoder.push(&item));
         }
         chunks.extend(page.claims.map(|part| encoder.push_claims(&part)));

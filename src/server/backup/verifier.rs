@@ -124,7 +124,7 @@ mod tests {
     fn a_backup_of_either_kind_is_passed_on_and_verified() {
         for (kind, name) in [(BackupFormat::Etcd, "etcd"), (BackupFormat::Mokv, "0000000000000007")]
         {
-            let mut store = Store::new(0, false, 1);
+            let mut store = Store::new(0, 1);
             let mut bytes = Vec::new();
             save(&mut store, ClusterId(7), SnapshotMeta::default(), kind, &mut bytes).unwrap();
             for cut_bytes in [0, 1, 32, bytes.len()] {

@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn a_database_without_a_log_counts_only_if_it_has_keys() {
         let dir = tempfile::tempdir().unwrap();
-        let mut store = Store::new(0, false, 1);
+        let mut store = Store::new(0, 1);
         std::fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         let put = Command::Set { key: "k".into(), value: "v".into() };
         let counts = [Command::Upgrade(StoreFormat::LATEST), put].map(|command| {

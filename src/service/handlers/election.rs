@@ -20,7 +20,7 @@ use crate::service::context::{
     BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
 };
 use crate::service::error::Error;
-use crate::store::{Version, messages};
+use crate::store::{KeyValueContent, Version, messages};
 
 /// Enters the caller as a candidate, and responds once it is the leader. The response identifies
 /// the caller's key, which `Proclaim` and `Resign` need.
@@ -170,7 +170,7 @@ impl CallStream<LeaderRequest, LeaderResponse> for LeaderStream {
         cx.reserve(BudgetKind::EventBytes, self.pending.iter().map(Version::payload_bytes).sum())?;
         self.last_sent = self.pending.take();
 
-        let kv = messages(self.last_sent.as_slice(), true).pop();
+        let kv = messages(self.last_sent.as_slice(), KeyValueContent::Full).pop();
         let response = LeaderResponse { header: Some(cx.replica.header()), kv };
         Ok(if self.is_observing { StreamStep::More(response) } else { StreamStep::Last(response) })
     }

@@ -8,7 +8,9 @@ use crate::service::context::{
     BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
 };
 use crate::service::error::Error;
-use crate::store::{RangeRead, StoreView, Version, check_range, has_filters, is_by_key, messages};
+use crate::store::{
+    KeyValueContent, RangeRead, StoreView, Version, check_range, has_filters, is_by_key, messages,
+};
 use crate::types::Revision;
 
 pub(crate) fn range_stream(
@@ -94,7 +96,10 @@ impl CallStream<RangeRequest, RangeStreamResponse> for RangePageStream {
         }
 
         let summary = self.summary.clone().filter(|_| self.remaining_keys == 0).unwrap_or_default();
-        let part = RangeResponse { kvs: messages(&self.page, !self.keys_only), ..summary };
+        let part = RangeResponse {
+            kvs: messages(&self.page, KeyValueContent::keys_only_if(self.keys_only)),
+            ..summary
+        };
         cx.reserve(BudgetKind::ResponseBytes, part.encoded_len())?;
         self.page.clear();
         let response = RangeStreamResponse { range_response: Some(part) };

@@ -31,7 +31,7 @@ fn loaded(size: (usize, usize)) -> SoloCluster {
 /// limit.
 fn assert_unlimited(size: (usize, usize), requests: impl IntoIterator<Item = pb::TxnRequest>) {
     let mut solo = loaded(size);
-    let mut unlimited = Store::new(1, false, 128);
+    let mut unlimited = Store::new(1, 128);
     unlimited.apply(&Command::Upgrade(StoreFormat::VERSIONED));
     load(&mut unlimited, size);
     for request in requests {

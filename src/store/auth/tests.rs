@@ -30,7 +30,7 @@ fn grant(name: &str, kind: Type, key: &[u8], end: &[u8]) -> AuthChange {
 /// Returns a store with access control enabled, and a user whose only role, `app`, has no
 /// permissions.
 fn store_with_auth() -> (Store, UserId) {
-    let mut store = Store::new(1, false, 8);
+    let mut store = Store::new(1, 8);
     store.apply(&Command::Upgrade(StoreFormat::LATEST));
     add_user(&mut store, ROOT, ROOT).unwrap();
     change(&mut store, AuthChange::AddRole("app".into())).unwrap();
@@ -99,7 +99,7 @@ fn users_and_roles_are_bounded_and_a_snapshot_has_them_all() {
     assert_eq!(ends[32], Err(AuthError::TooManyUsers.into()));
 
     let mut view = store.open_snapshot(ReaderKind::Snapshot);
-    let mut copy = Store::new(2, false, 8);
+    let mut copy = Store::new(2, 8);
     while let Some(part) = store.next_page(&mut view, 1).unwrap().auth {
         copy.load_auth(*part);
     }

@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn history_stays_until_the_last_entry_that_depends_on_it_is_applied() {
-        let mut store = Store::new(0, false, 1);
+        let mut store = Store::new(0, 1);
         store.apply(&Command::Upgrade(StoreFormat::LATEST));
         for revision in 2..=20 {
             store.apply(&match revision {

@@ -185,7 +185,7 @@ mod tests {
     }
 
     fn latest_format_store() -> Store {
-        let mut store = Store::new(1, false, 128);
+        let mut store = Store::new(1, 128);
         store.apply(&Command::Upgrade(StoreFormat::LATEST));
         store
     }

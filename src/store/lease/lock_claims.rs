@@ -219,13 +219,13 @@ fn memory_bytes(key: &[u8], ids: &ClaimIds) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{ReaderKind, messages};
+    use crate::store::{KeyValueContent, ReaderKind, messages};
     use crate::types::LeaseCommand;
 
     const KEY: Bytes = Bytes::from_static(b"a/1");
 
     fn store() -> Store {
-        let mut store = Store::new(1, false, 16);
+        let mut store = Store::new(1, 16);
         store.apply(&Command::Upgrade(StoreFormat::LOCK_CLAIMS));
         store.apply(&Command::Lease(LeaseCommand::Grant { id: 1, ttl_s: 60 }));
         store
@@ -310,11 +310,11 @@ mod tests {
             assert_ne!(store.history_hash(), before);
         }
         let mut view = store.open_snapshot(ReaderKind::Snapshot);
-        let mut copy = Store::new(2, false, 16);
+        let mut copy = Store::new(2, 16);
         copy.begin_load(store.revision(), store.history_start());
         while let Some(page) = store.next_page(&mut view, 1 << 10) {
             copy.load_leases(&page.leases);
-            copy.load(&messages(&page.versions, true));
+            copy.load(&messages(&page.versions, KeyValueContent::Full));
             page.claims.inspect(|part| copy.load_claims(part));
             if page.is_last {
                 store.close(&view);

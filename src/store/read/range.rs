@@ -68,6 +68,15 @@ fn is_backwards(request: &RangeRequest) -> bool {
         && !request.count_only
 }
 
+/// The keys that a read includes in its `count`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) enum RangeCounting {
+    /// All keys of the range, also those beyond the limit.
+    All,
+    /// Only the keys that the read visits until it reaches its limit.
+    UpToLimit,
+}
+
 impl Store {
     /// Begins to read a range. Continue it with [`advance_read`](Store::advance_read).
     ///
@@ -146,7 +155,7 @@ impl Store {
         let is_complete = if is_backwards(&reading.request) {
             self.visit_backwards(reading, pause_at)
         } else {
-            self.visit_range(reading, pause_at, usize::MAX, true)
+            self.visit_range(reading, pause_at, usize::MAX, RangeCounting::All)
         };
         if is_complete {
             reading.finish();
@@ -174,14 +183,13 @@ impl Store {
     }
 
     /// Visits more keys in ascending order, until the work meter reaches `pause_at`. Returns true
-    /// when the read is done, or the response exceeds `max_bytes`. If `counts_all` is true, the
-    /// keys beyond the limit are counted too.
+    /// when the read is done, or the response exceeds `max_bytes`.
     pub(in crate::store) fn visit_range(
         &self,
         reading: &mut RangeRead,
         pause_at: u64,
         max_bytes: usize,
-        counts_all: bool,
+        counting: RangeCounting,
     ) -> bool {
         if reading.counter.is_some() {
             return self.continue_count(reading, pause_at);
@@ -207,7 +215,7 @@ impl Store {
         let mut uncounted = None;
         let paused = self.work.walk(keys, pause_at, |newest| {
             if results.is_full(request) {
-                uncounted = counts_all.then(|| SmallKey::from(newest.key()));
+                uncounted = (counting == RangeCounting::All).then(|| SmallKey::from(newest.key()));
                 return false;
             }
             self.version_at(newest, *revision).inspect(|version| add(results, *version));
@@ -335,7 +343,10 @@ impl RangeRead {
     /// Returns the whole response. The read must be complete.
     #[cfg(test)]
     pub(crate) fn response(&mut self) -> RangeResponse {
-        let kvs = crate::store::messages(&self.take(usize::MAX), !self.request.keys_only);
+        let kvs = crate::store::messages(
+            &self.take(usize::MAX),
+            crate::store::KeyValueContent::keys_only_if(self.request.keys_only),
+        );
         RangeResponse { kvs, ..self.summary(ResponseHeader::default()) }
     }
 
@@ -404,7 +415,7 @@ mod tests {
     }
 
     fn filled(keys: usize) -> Store {
-        let mut store = Store::new(1, false, 128);
+        let mut store = Store::new(1, 128);
         store.apply(&Command::Upgrade(StoreFormat::LATEST));
         for number in 0..keys {
             store.apply(&Command::Set { key: key(number), value: Bytes::new() });
@@ -473,7 +484,7 @@ mod tests {
 
             for (request, max_work) in reads {
                 let mut sorted = store.begin_read(request.clone()).expect("the revision is kept");
-                prop_assert!(store.visit_range(&mut sorted, u64::MAX, usize::MAX, true));
+                prop_assert!(store.visit_range(&mut sorted, u64::MAX, usize::MAX, RangeCounting::All));
                 sorted.finish();
 
                 let mut reading = store.begin_read(request.clone()).expect("the revision is kept");

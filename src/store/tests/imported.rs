@@ -17,12 +17,12 @@ fn change(key: u8, is_put: bool, revision: Revision) -> Version {
 }
 
 fn import(versions: &[Version]) -> Store {
-    let mut store = Store::new(1, false, 1);
+    let mut store = Store::new(1, 1);
     store.begin_load(
         IMPORTED,
         Some(HistoryStart { format: StoreFormat::LATEST, revision: IMPORTED }),
     );
-    store.load(&messages(versions, true));
+    store.load(&messages(versions, KeyValueContent::Full));
     store.finish_load();
     store
 }
@@ -31,7 +31,10 @@ fn import(versions: &[Version]) -> Store {
 fn replayed(history: &[Version], revision: u64) -> Vec<KeyValue> {
     let past = history.iter().filter(|version| version.revision().0 <= revision);
     let last: BTreeMap<_, _> = past.map(|version| (version.key(), version)).collect();
-    messages(&Vec::from_iter(last.into_values().filter(|it| !it.is_deleted()).cloned()), true)
+    messages(
+        &Vec::from_iter(last.into_values().filter(|it| !it.is_deleted()).cloned()),
+        KeyValueContent::Full,
+    )
 }
 
 /// Reads all events that are available to a new watcher, with the smallest possible budget per

@@ -5,7 +5,7 @@ use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 fn filled(format: StoreFormat, keys: usize, value: &str) -> Store {
-    let mut store = Store::new(1, false, 128);
+    let mut store = Store::new(1, 128);
     store.apply(&Command::Upgrade(format));
     (0..keys).for_each(|key| store.replay(set(&format!("k{key:06}"), value)));
     store
@@ -20,8 +20,12 @@ fn reads(range: RangeRequest) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-fn outcome(store: &mut Store, request: &TxnRequest, responds: bool) -> Result<usize, StoreError> {
-    let applied = store.begin(Command::Txn(Box::new(request.clone())), responds, u64::MAX);
+fn outcome(
+    store: &mut Store,
+    request: &TxnRequest,
+    mode: TxnResponseMode,
+) -> Result<usize, StoreError> {
+    let applied = store.begin(Command::Txn(Box::new(request.clone())), mode, u64::MAX);
     match applied.expect("it does not pause").result? {
         CommandEffect::Txn(response) => Ok(response.responses.len()),
         other => panic!("a transaction has the effect {other:?}"),
@@ -38,15 +42,19 @@ fn a_transaction_is_charged_for_what_it_visits_from_format_2_on() {
 
     let mut store = filled(StoreFormat::VERSIONED, 70_000, "");
     assert_eq!(store.estimate_cost(&cheap, MAX_TXN_VISITS), None);
-    assert_eq!(outcome(&mut store, &costly[0], true), Ok(1), "old logs have no limit");
-    assert_eq!(outcome(&mut store, &costly[0], false), Ok(0), "no client waits");
+    assert_eq!(
+        outcome(&mut store, &costly[0], TxnResponseMode::Build),
+        Ok(1),
+        "old logs have no limit"
+    );
+    assert_eq!(outcome(&mut store, &costly[0], TxnResponseMode::Skip), Ok(0), "no client waits");
 
     store.apply(&Command::Upgrade(StoreFormat::METERED_TXNS));
     assert_eq!(charge(&store, cheap.clone()), Some(1));
-    assert_eq!(outcome(&mut store, &cheap, true), Ok(0));
+    assert_eq!(outcome(&mut store, &cheap, TxnResponseMode::Build), Ok(0));
     for request in &costly {
-        for responds in [true, false] {
-            assert_eq!(outcome(&mut store, request, responds), Err(StoreError::LargeTxn));
+        for mode in [TxnResponseMode::Build, TxnResponseMode::Skip] {
+            assert_eq!(outcome(&mut store, request, mode), Err(StoreError::LargeTxn));
         }
     }
 }
@@ -181,9 +189,13 @@ fn repeated(range: RangeRequest, times: usize) -> TxnRequest {
 }
 
 /// Applies a transaction with frequent pauses. Returns its result and the work that it took.
-fn work_of(store: &mut Store, txn: &TxnRequest, responds: bool) -> (Result<(), StoreError>, u64) {
+fn work_of(
+    store: &mut Store,
+    txn: &TxnRequest,
+    mode: TxnResponseMode,
+) -> (Result<(), StoreError>, u64) {
     let began = store.work();
-    let mut applied = store.begin(Command::Txn(Box::new(txn.clone())), responds, began + 100);
+    let mut applied = store.begin(Command::Txn(Box::new(txn.clone())), mode, began + 100);
     while applied.is_none() {
         applied = store.resume(store.work() + 100);
     }
@@ -203,26 +215,30 @@ fn sorts_by_value_are_limited_at_admission_and_from_format_4_on_at_apply() {
     let many = repeated(by_value(0), 127);
     assert_eq!(store.check_uncharged_work(&few), Ok(()));
     assert_eq!(store.check_uncharged_work(&many), Err(StoreError::LargeTxn));
-    let (result, work) = work_of(&mut store, &many, false);
+    let (result, work) = work_of(&mut store, &many, TxnResponseMode::Skip);
     assert_eq!(result, Ok(()), "old logs have no limit");
     assert!(work < 127 * 50, "a member without the client has sorted: {work} units");
 
     store.apply(&Command::Upgrade(StoreFormat::METERED_SORTS));
-    for responds in [true, false] {
-        assert_eq!(work_of(&mut store, &few, responds).0, Ok(()));
+    for mode in [TxnResponseMode::Build, TxnResponseMode::Skip] {
+        assert_eq!(work_of(&mut store, &few, mode).0, Ok(()));
         for request in [&many, &repeated(by_value(9), 127)] {
-            let (result, work) = work_of(&mut store, request, responds);
+            let (result, work) = work_of(&mut store, request, mode);
             assert_eq!(result, Err(StoreError::LargeTxn));
             assert!(work < 3 * MAX_TXN_VISITS as u64, "{work} units");
-            assert_eq!(outcome(&mut store, request, responds), Err(StoreError::LargeTxn));
+            assert_eq!(outcome(&mut store, request, mode), Err(StoreError::LargeTxn));
         }
     }
     let mut only_reads = many;
     only_reads.success.pop();
-    assert_eq!(outcome(&mut store, &only_reads, false), Ok(0));
+    assert_eq!(outcome(&mut store, &only_reads, TxnResponseMode::Skip), Ok(0));
     let success = vec![RequestOp { request: Some(Request::RequestTxn(only_reads)) }];
     let nested = TxnRequest { success, ..TxnRequest::default() };
-    assert_eq!(outcome(&mut store, &nested, false), Err(StoreError::LargeTxn), "0.4.0 logs it");
+    assert_eq!(
+        outcome(&mut store, &nested, TxnResponseMode::Skip),
+        Err(StoreError::LargeTxn),
+        "0.4.0 logs it"
+    );
 }
 
 #[test]
@@ -238,7 +254,7 @@ fn a_compare_reads_no_more_of_a_value_than_its_request_has() {
     for compare in [of("", CompareResult::Greater), of("l", CompareResult::NotEqual)] {
         let request = TxnRequest { compare: vec![compare; 128], ..logged([]) };
         let revision = store.revision();
-        assert!(work_of(&mut store, &request, true).1 < 128 * 20);
+        assert!(work_of(&mut store, &request, TxnResponseMode::Build).1 < 128 * 20);
         assert_eq!(store.revision(), revision.next(), "the compares hold");
     }
 }
@@ -259,7 +275,7 @@ fn tombstones_are_free_at_the_current_revision_and_limited_at_past_revisions() {
     let result = CompareResult::Greater.into();
     let exists = Compare { key: "k".into(), range_end: "l".into(), result, ..Compare::default() };
     request.compare = vec![exists; 60];
-    let (result, work) = work_of(&mut store, &request, true);
+    let (result, work) = work_of(&mut store, &request, TxnResponseMode::Build);
     assert!(result.is_ok() && work < 2 * 60 * 60, "{result:?} after {work} units");
 
     let present = store.revision().0.cast_signed();
@@ -278,7 +294,7 @@ fn a_read_tests_only_the_earlier_puts_that_it_finds() {
     let put = |number| Request::RequestPut(PutRequest { key: key(number), ..Default::default() });
     let get = |n| Request::RequestRange(RangeRequest { key: key(n), ..Default::default() });
     let request = logged((0..2_000).map(put).chain((0..2_000).map(get)));
-    let (result, work) = work_of(&mut store, &request, false);
+    let (result, work) = work_of(&mut store, &request, TxnResponseMode::Skip);
     assert!(result.is_ok() && work < 10_000, "{result:?} after {work} units");
 }
 

@@ -22,7 +22,7 @@ use crate::proto::etcdserverpb::{
 use crate::types::PrefixQuota;
 
 fn latest_format_store() -> Store {
-    let mut store = Store::new(1, false, 2);
+    let mut store = Store::new(1, 2);
     store.apply(&Command::Upgrade(StoreFormat::LATEST));
     store
 }
@@ -60,7 +60,7 @@ fn all_at(store: &mut Store, revision: u64) -> Result<RangeResponse, StoreError>
 /// Returns the number of key visits that a transaction is charged for, or `None` if it is rejected.
 /// Planning pauses at every opportunity, which must not affect the charge.
 fn charge(store: &Store, request: TxnRequest) -> Option<usize> {
-    let mut planner = txn::planner::TxnPlanner::new(request, false, store);
+    let mut planner = txn::planner::TxnPlanner::new(request, TxnResponseMode::Skip, store);
     while !planner.advance(store, 0).ok()? {}
     Some(MAX_TXN_VISITS - planner.visits_left)
 }
@@ -71,13 +71,13 @@ fn keys(response: &RangeResponse) -> Vec<&[u8]> {
 
 /// Copies a store by writing a snapshot in small pages, and loading it into a new store.
 fn restored(store: &mut Store) -> Store {
-    let mut copy = Store::new(2, false, 2);
+    let mut copy = Store::new(2, 2);
     copy.begin_load(store.revision(), store.history_start());
     let mut view = store.open_snapshot(ReaderKind::Snapshot);
     loop {
         let page = store.next_page(&mut view, 20).expect("the view is open");
         page.section.into_iter().for_each(|part| copy.load_section(part));
-        copy.load(&messages(&page.versions, true));
+        copy.load(&messages(&page.versions, KeyValueContent::Full));
         if page.is_last {
             store.close(&view);
             copy.finish_load();
@@ -304,7 +304,7 @@ fn a_response_is_the_same_in_parts_and_with_a_limit_only_the_first_keys_are_kept
         let max_bytes = reading.max_encoded_bytes();
         let mut response = reading.summary(Default::default());
         while let part @ [_, ..] = &reading.take(keys.saturating_mul(100))[..] {
-            response.kvs.extend(messages(part, true));
+            response.kvs.extend(messages(part, KeyValueContent::Full));
         }
         assert!(response.encoded_len() <= max_bytes);
         response
@@ -356,7 +356,7 @@ proptest! {
         later in proptest::collection::vec(any_command(), 0..60),
         trimmed in 0usize..40,
     ) {
-        let mut store = Store::new(1, false, 2);
+        let mut store = Store::new(1, 2);
         // The first format has no transactions, so leave them out before the upgrade.
         let first = first.iter().filter(|command| !matches!(command, Command::Txn(_)));
         first.for_each(|command| drop(store.apply(command)));
@@ -381,7 +381,7 @@ proptest! {
         later in proptest::collection::vec((any_command(), 0u8..8), 0..80),
         is_upgraded: bool,
     ) {
-        let mut store = if is_upgraded { latest_format_store() } else { Store::new(1, false, 2) };
+        let mut store = if is_upgraded { latest_format_store() } else { Store::new(1, 2) };
         let is_known = |command: &Command| is_upgraded || !matches!(command, Command::Txn(_));
         first.iter().filter(|it| is_known(it)).for_each(|command| drop(store.apply(command)));
         store.discard_trailing_deletes();
@@ -411,7 +411,7 @@ proptest! {
 let mut lazy = latest_format_store();
         lazy.changes = Some(PublishedChanges::default());
         for (command, work) in steps {
-            let mut applied = lazy.begin(command.clone(), true, lazy.work() + work);
+            let mut applied = lazy.begin(command.clone(), TxnResponseMode::Build, lazy.work() + work);
             while applied.is_none() {
                 lazy.trim();
                 prop_assert_eq!(all_at(&mut lazy, 0), all_at(&mut eager, 0));

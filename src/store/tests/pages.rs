@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::prng::Prng;
+use crate::store::read::range::RangeCounting;
 
 const PAGE: usize = 50;
 
@@ -204,7 +205,7 @@ fn replace(store: &mut Store, source: &mut Store) {
     let mut view = source.open_snapshot(ReaderKind::Snapshot);
     while source.is_open(&view) {
         let page = source.next_page(&mut view, 4 << 10).expect("the view is open");
-        store.load(&messages(&page.versions, true));
+        store.load(&messages(&page.versions, KeyValueContent::Full));
         store.defer_sorted_index(source.len(), 16);
         if page.is_last {
             source.close(&view);
@@ -278,7 +279,7 @@ let prng = &mut Prng::new(seed);
             let request = list.0.clone();
 let expected = plain_count(keys, &list.0);
             let mut logged = store.begin_read(request.clone()).expect("the revision is kept");
-            prop_assert!(store.visit_range(&mut logged, u64::MAX, usize::MAX, true));
+            prop_assert!(store.visit_range(&mut logged, u64::MAX, usize::MAX, RangeCounting::All));
             logged.finish();
 
             let mut reading = store.begin_read(request.clone()).expect("the revision is kept");

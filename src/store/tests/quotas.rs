@@ -47,7 +47,7 @@ fn a_new_quota_pauses_while_it_sums_many_keys() {
     let mut store = latest_format_store();
     (0..10_000).for_each(|key| drop(store.apply(&set(&format!("a/{key:04}"), "v"))));
 
-    let mut applied = store.begin(quota(b"a/", 1), true, store.work() + 100);
+    let mut applied = store.begin(quota(b"a/", 1), TxnResponseMode::Build, store.work() + 100);
     let mut pauses = 0;
     while applied.is_none() {
         applied = store.resume(store.work() + 100);
@@ -72,7 +72,7 @@ fn the_number_of_quotas_is_limited_but_each_can_still_change() {
 
 #[test]
 fn format_4_has_no_quotas_and_rejects_a_put_then_delete() {
-    let mut store = Store::new(1, false, 2);
+    let mut store = Store::new(1, 2);
     store.apply(&Command::Upgrade(StoreFormat(4)));
     store.apply(&quota(b"a", 1));
     assert_eq!(store.quotas(), []);

@@ -85,7 +85,10 @@ fn the_index_is_not_deferred_for_ascending_keys_few_new_keys_or_readers() {
 #[test]
 fn a_range_command_pauses_until_the_index_is_built() {
     let mut store = recovered(scattered);
-    assert_eq!(store.begin(delete_range(b'a', b'b'), true, store.work() + 100), None);
+    assert_eq!(
+        store.begin(delete_range(b'a', b'b'), TxnResponseMode::Build, store.work() + 100),
+        None
+    );
 
     let mut pause_count = 0;
     while store.resume(store.work() + 100).is_none() {

@@ -26,7 +26,7 @@ fn apply_entry(store: &mut Store, entry: &Entry) -> Vec<ApplyOutcome> {
     let mut upcoming = PrefetchedCommands::new(commands.raw());
     let mut results = Vec::with_capacity(entry.count() as usize);
     for _ in 0..entry.count() {
-        results.push(store.begin_next(&mut upcoming, true, u64::MAX).unwrap());
+        results.push(store.begin_next(&mut upcoming, TxnResponseMode::Build, u64::MAX).unwrap());
     }
     assert_eq!(upcoming.begun_bytes(), entry.body().len());
     results

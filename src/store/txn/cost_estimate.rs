@@ -21,7 +21,7 @@ use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
-use crate::store::read::range::upper_bound;
+use crate::store::read::range::{RangeCounting, upper_bound};
 use crate::store::read::range_results::max_encoded_bytes;
 use crate::store::work_meter::VISIT_BYTES;
 use crate::store::{Store, StoreError, Version};
@@ -107,7 +107,7 @@ impl Store {
                 && let Ok(mut reading) = self.begin_read(self.clamp_revision(range))
             {
                 reading.results.is_unsorted = true;
-                self.visit_range(&mut reading, work_limit, usize::MAX, false);
+                self.visit_range(&mut reading, work_limit, usize::MAX, RangeCounting::UpToLimit);
                 compared_bytes += reading.results.compared_bytes;
             }
 
@@ -218,8 +218,12 @@ impl CostEstimator<'_> {
             self.check_work_limit()?;
         }
 
-        let is_complete =
-            self.store.visit_range(&mut reading, self.work_limit, MAX_READ_BYTES, true);
+        let is_complete = self.store.visit_range(
+            &mut reading,
+            self.work_limit,
+            MAX_READ_BYTES,
+            RangeCounting::All,
+        );
         self.sum.bytes += reading.results.encoded_bytes;
         is_complete.then_some(())
     }

@@ -16,9 +16,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::read::range::{RangeRead, upper_bound};
+use super::read::range::{RangeCounting, RangeRead, upper_bound};
 use super::work_meter::VISIT_BYTES;
-use super::{Store, StoreError, Version, messages};
+use super::{KeyValueContent, Store, StoreError, Version, messages};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
@@ -33,6 +33,15 @@ use planner::TxnPlanner;
 pub(super) const DELETE_STEP_KEYS: usize = 256;
 /// The encoded size of the results that one step adds to a response.
 const RESPONSE_STEP_BYTES: usize = 8 << 10;
+
+/// Selects whether this member builds the response of a transaction that it applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxnResponseMode {
+    /// The caller needs the response.
+    Build,
+    /// No client waits for the response on this member.
+    Skip,
+}
 
 /// A transaction in progress. It is first planned and then executed, and can pause in both phases.
 #[derive(Debug)]
@@ -118,10 +127,9 @@ pub(super) fn put_key(operation: &RequestOp) -> Option<&[u8]> {
 }
 
 impl RunningTxn {
-    /// Begins a [validated](super::check_txn) transaction. If `responds` is false, no response is
-    /// built.
-    pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> RunningTxn {
-        RunningTxn::Planning(TxnPlanner::new(request, responds, store))
+    /// Begins a [validated](super::check_txn) transaction.
+    pub(super) fn new(request: TxnRequest, mode: TxnResponseMode, store: &Store) -> RunningTxn {
+        RunningTxn::Planning(TxnPlanner::new(request, mode, store))
     }
 
     /// Continues the transaction until the work meter reaches `pause_at`. Once it is complete,
@@ -218,7 +226,7 @@ impl Store {
                 return Some(Response::ResponseRange(RangeResponse::default()));
             }
             TxnStep::Reading(mut reading) => {
-                if self.visit_range(&mut reading, pause_at, usize::MAX, true) {
+                if self.visit_range(&mut reading, pause_at, usize::MAX, RangeCounting::All) {
                     reading.finish();
                     plan.push_front(TxnStep::Respond(reading, Vec::new()));
                 } else {
@@ -227,7 +235,11 @@ impl Store {
             }
             TxnStep::Respond(mut reading, mut kvs) => {
                 let versions = reading.take(RESPONSE_STEP_BYTES);
-                self.add_messages(&versions, !reading.request.keys_only, &mut kvs);
+                self.add_messages(
+                    &versions,
+                    KeyValueContent::keys_only_if(reading.request.keys_only),
+                    &mut kvs,
+                );
                 if reading.result_count() == 0 {
                     let summary = reading.summary(ResponseHeader::default());
                     return Some(Response::ResponseRange(RangeResponse { kvs, ..summary }));
@@ -241,8 +253,13 @@ impl Store {
 
     /// Appends `versions` to a response. Large values are shared rather than copied here, but are
     /// still charged, because the transport will copy them.
-    fn add_messages(&self, versions: &[Version], has_values: bool, kvs: &mut Vec<KeyValue>) {
-        let added = messages(versions, has_values);
+    fn add_messages(
+        &self,
+        versions: &[Version],
+        content: KeyValueContent,
+        kvs: &mut Vec<KeyValue>,
+    ) {
+        let added = messages(versions, content);
         let bytes: usize = added.iter().map(|item| item.key.len() + item.value.len()).sum();
         self.work.charge(added.len().max(bytes / VISIT_BYTES));
         if kvs.is_empty() { *kvs = added } else { kvs.extend(added) }
@@ -270,7 +287,7 @@ impl Store {
         let mut returned = Vec::new();
         self.add_messages(
             previous.filter(|_| *prev_kv && responds).as_slice(),
-            true,
+            KeyValueContent::Full,
             &mut returned,
         );
         PutResponse { header: header(at), prev_kv: returned.pop() }
@@ -308,7 +325,7 @@ impl Store {
 
         response.deleted += versions.len() as i64;
         if request.prev_kv && execution.responds {
-            self.add_messages(&versions, true, &mut response.prev_kvs);
+            self.add_messages(&versions, KeyValueContent::Full, &mut response.prev_kvs);
         }
         self.delete_all(versions, at);
 

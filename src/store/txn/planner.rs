@@ -31,10 +31,10 @@ use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use crate::store::quotas::QuotaGrowth;
-use crate::store::read::range::{RangeRead, range_contains, upper_bound};
+use crate::store::read::range::{RangeCounting, RangeRead, range_contains, upper_bound};
 use crate::store::read::range_results::{has_filters, stops_at_limit};
 use crate::store::work_meter::{KEY_TESTS_PER_UNIT, VISIT_BYTES};
-use crate::store::{Store, StoreError, Version};
+use crate::store::{Store, StoreError, TxnResponseMode, Version};
 use crate::types::{Revision, StoreFormat};
 
 /// The maximum number of key visits that one transaction may be charged for.
@@ -132,13 +132,17 @@ enum ReadStage {
 impl TxnPlanner {
     /// Begins to plan a [validated](crate::store::check_txn) transaction at the store's current
     /// revision.
-    pub(in crate::store) fn new(request: TxnRequest, responds: bool, store: &Store) -> TxnPlanner {
+    pub(in crate::store) fn new(
+        request: TxnRequest,
+        mode: TxnResponseMode,
+        store: &Store,
+    ) -> TxnPlanner {
         // A transaction of plain reads is not logged and delays no write, so its sorts are not
         // limited.
         let limits_sorts = store.format >= StoreFormat::METERED_SORTS && !has_only_ranges(&request);
         TxnPlanner {
             revision: store.revision,
-            responds,
+            responds: mode == TxnResponseMode::Build,
             omits_reads: false,
             plan: VecDeque::with_capacity(request.success.len() + 2),
             tasks: SmallVec::from_iter([PlannerTask::Compare {
@@ -167,7 +171,7 @@ impl TxnPlanner {
         TxnPlanner {
             omits_reads: true,
             visits_left: usize::MAX,
-            ..TxnPlanner::new(request, true, store)
+            ..TxnPlanner::new(request, TxnResponseMode::Build, store)
         }
     }
 
@@ -399,7 +403,8 @@ impl TxnPlanner {
         pause_at: u64,
     ) -> Result<(), StoreError> {
         let TxnRead { reading, delete, limit, max_bytes, visits, stage } = &mut *read;
-        let reuses_results = delete.is_none() && self.reuses_results();
+        let is_reused = delete.is_none() && self.reuses_results();
+        let counting = if is_reused { RangeCounting::All } else { RangeCounting::UpToLimit };
         match stage {
             ReadStage::Widen(next) if can_widen(&reading.request) && *next < self.deletes.len() => {
                 let overlap = max_overlap(&reading.request, &self.deletes[*next], store);
@@ -425,7 +430,7 @@ impl TxnPlanner {
                 }
             }
             ReadStage::Charge => {
-                let is_complete = store.visit_range(reading, pause_at, *max_bytes, reuses_results);
+                let is_complete = store.visit_range(reading, pause_at, *max_bytes, counting);
                 // The sort charge only grows, so checking it at every pause rejects the same
                 // transactions as checking it at the end. Members that pause at different points
                 // still agree.
@@ -447,7 +452,12 @@ impl TxnPlanner {
                 *stage = ReadStage::Measure;
             }
             ReadStage::Measure
-                if store.visit_range(reading, pause_at, MAX_RESPONSE_BYTES, false) =>
+                if store.visit_range(
+                    reading,
+                    pause_at,
+                    MAX_RESPONSE_BYTES,
+                    RangeCounting::UpToLimit,
+                ) =>
             {
                 self.plan_read(*read);
                 return Ok(());

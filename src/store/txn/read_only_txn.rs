@@ -9,7 +9,7 @@ use super::RunningTxn;
 use super::planner::TxnPlanner;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
-use crate::store::{ReaderKind, RevisionHold, Store, StoreError};
+use crate::store::{ReaderKind, RevisionHold, Store, StoreError, TxnResponseMode};
 use crate::types::Revision;
 
 /// A large read-only transaction whose compares are being evaluated.
@@ -29,7 +29,9 @@ impl Store {
         request: TxnRequest,
         max_work: usize,
     ) -> Result<Option<TxnResponse>, StoreError> {
-        match RunningTxn::new(request, true, self).advance(self, self.work.after(max_work)) {
+        match RunningTxn::new(request, TxnResponseMode::Build, self)
+            .advance(self, self.work.after(max_work))
+        {
             Err(StoreError::LargeTxn) => Ok(None),
             result => Ok(result?.map(|(response, _)| response)),
         }

@@ -9,7 +9,7 @@ use mokv::backup::archive::{
     RestorableSpan, RestorePoint, TimelineCatalog, UnrestorablePoint, UnrestorableReason,
 };
 use mokv::backup::{BackupFormat, ProgressFn, RestoreTarget, load};
-use mokv::store::messages;
+use mokv::store::{KeyValueContent, messages};
 
 use super::bucket::{BucketConnection, BucketUser};
 use super::source::{KeyState, LEASES, SourceHistory};
@@ -58,7 +58,10 @@ pub(super) fn restore(
         found == (point.revision, versions.len(), &LEASES[..]),
         "exact restore: {found:?} at {point:?}"
     );
-    Ok(messages(&versions, true).into_iter().map(|it| (it.key.clone(), it)).collect())
+    Ok(messages(&versions, KeyValueContent::Full)
+        .into_iter()
+        .map(|it| (it.key.clone(), it))
+        .collect())
 }
 
 /// Restores `point`, and checks that some source history that satisfies `is_candidate` had exactly

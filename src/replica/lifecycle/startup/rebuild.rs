@@ -4,7 +4,7 @@ use super::directory::files::SnapshotPartStream;
 use crate::storage::{
     DiskReader, FileName, RecoveredState, RecoveryError, SnapshotPart, read_parts,
 };
-use crate::store::{ReaderKind, Store, ViewPage, messages};
+use crate::store::{KeyValueContent, ReaderKind, Store, ViewPage, messages};
 use crate::types::{
     ClusterId, Command, CommandError, Entry, Revision, RevisionBump, SnapshotMeta, StoreFormat,
     StoredLogSummary,
@@ -47,7 +47,7 @@ impl RebuiltStore {
     /// Returns an empty store.
     #[must_use]
     pub fn new(cluster: ClusterId, hash_seed: u64) -> RebuiltStore {
-        let store = Store::new(hash_seed, false, usize::MAX);
+        let store = Store::new(hash_seed, usize::MAX);
         RebuiltStore { cluster, meta: SnapshotMeta::default(), store }
     }
 
@@ -148,7 +148,7 @@ fn parts_of(
         Some(SnapshotPart::Leases(leases)),
         auth.map(|part| SnapshotPart::Auth(*part)),
         section.map(SnapshotPart::Section),
-        Some(SnapshotPart::Items(messages(&versions, true))),
+        Some(SnapshotPart::Items(messages(&versions, KeyValueContent::Full))),
         claims.map(SnapshotPart::Claims),
         is_last.then_some(SnapshotPart::Footer),
     ];

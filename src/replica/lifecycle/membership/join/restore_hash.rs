@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn one_step_hashes_many_pages_of_small_compacted_keys() {
-        let mut store = Store::new(0, false, 8);
+        let mut store = Store::new(0, 8);
         store.replay(Command::Upgrade(StoreFormat::LATEST));
         (0..10_000).for_each(|key| {
             store.replay(Command::Set { key: key.to_string().into(), value: "".into() })
