@@ -381,11 +381,28 @@ impl CallState {
     }
 }
 
+/// The guarantee that a read gives about writes that were acknowledged before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReadConsistency {
+    /// The read sees all of them. It waits for a read index.
+    Linearizable,
+    /// The read may miss some. It needs no quorum, and either succeeds or fails at once.
+    Stale,
+}
+
+impl ReadConsistency {
+    pub(super) fn stale_if(is_stale: bool) -> ReadConsistency {
+        if is_stale { ReadConsistency::Stale } else { ReadConsistency::Linearizable }
+    }
+}
+
 impl HandlerContext<'_> {
-    /// Waits until the store may be read. A linearizable read waits for a read index. A stale read
-    /// needs no quorum, and either succeeds or fails at once.
-    pub(super) fn wait_until_readable(&mut self, is_stale: bool) -> HandlerResult<()> {
-        if is_stale {
+    /// Waits until the store may be read with the given consistency.
+    pub(super) fn wait_until_readable(
+        &mut self,
+        consistency: ReadConsistency,
+    ) -> HandlerResult<()> {
+        if consistency == ReadConsistency::Stale {
             if !self.state.is_health_check {
                 self.replica.note_stale_read(self.now_ms);
             }
@@ -430,7 +447,7 @@ impl HandlerContext<'_> {
         }
 
         // Catch up first: the client may just have finalized the upgrade through another member.
-        self.wait_until_readable(false)?;
+        self.wait_until_readable(ReadConsistency::Linearizable)?;
         if format <= StoreFormat::AUTOMATIC {
             return Err(self.sleep_or_fail(Error::NotUpgraded));
         }

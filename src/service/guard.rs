@@ -23,7 +23,7 @@
 
 use super::auth::token::CallerCredential;
 use super::call::CallHead;
-use super::context::{CallerAuth, HandlerContext, HandlerResult, Suspend};
+use super::context::{CallerAuth, HandlerContext, HandlerResult, ReadConsistency, Suspend};
 use super::error::Error;
 use super::handlers::queue::LockQueue;
 use super::handlers::{self, browse, kv};
@@ -34,12 +34,21 @@ use crate::proto::v3lockpb::LockRequest;
 use crate::store::{ApplyOutcome, AuthError, KeyAccess, StoreError, UserPermissions, is_read_only};
 use crate::types::{Revision, UserId};
 
+/// The code that a call runs next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallPhase {
+    /// The handler of the call's method.
+    Handler,
+    /// The stream that the handler has returned.
+    Stream,
+}
+
 /// Checks that the caller may make `request`, and waits if this member must first catch up or
-/// verify a password. `has_stream` is true once the call has a stream.
+/// verify a password.
 pub(super) fn authorize(
     request: &Request,
     CallHead { credential, request_bytes, .. }: &CallHead,
-    has_stream: bool,
+    phase: CallPhase,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<()> {
     let auth = cx.replica.store().auth();
@@ -62,6 +71,7 @@ pub(super) fn authorize(
         None => {}
     }
 
+    let has_stream = phase == CallPhase::Stream;
     let may_catch_up = !has_stream && !cx.state.has_read_index;
     if may_catch_up && credential.is_newer_than(auth) {
         return Err(Suspend::WaitForReadIndex);
@@ -72,7 +82,7 @@ pub(super) fn authorize(
         // Catch up before rejecting: another member may already have enabled access control, or
         // written keys.
         if !has_stream {
-            cx.wait_until_readable(is_stale(request))?;
+            cx.wait_until_readable(ReadConsistency::stale_if(is_stale(request)))?;
         }
         return Err(Error::AwaitingAuth.into());
     }
@@ -157,7 +167,7 @@ fn authorize_before_catch_up(
         // index.
         Leave | MemberRemove => cx.wait_until_caught_up(),
         _ if has_stream => cx.wait_until_caught_up(),
-        _ => cx.wait_until_readable(is_stale(request)),
+        _ => cx.wait_until_readable(ReadConsistency::stale_if(is_stale(request))),
     }
 }
 

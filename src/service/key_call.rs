@@ -128,10 +128,14 @@ impl KeyCall {
             return Err(Error::MalformedHeader(problem.into()));
         }
 
-        let if_match = if_match
-            .map_or(Ok(RevisionSet::ALL), |header| RevisionSet::parse("If-Match", header, false))?;
-        let excluded =
-            RevisionSet::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
+        let if_match = if_match.map_or(Ok(RevisionSet::ALL), |header| {
+            RevisionSet::parse("If-Match", header, EtagComparison::Strong)
+        })?;
+        let excluded = RevisionSet::parse(
+            "If-None-Match",
+            if_none_match.unwrap_or_default(),
+            EtagComparison::Weak,
+        )?;
         Ok(KeyCall { verb, key, query, allowed: if_match.without(&excluded), if_match })
     }
 
@@ -265,11 +269,20 @@ impl KeyCall {
     }
 }
 
+/// The way in which HTTP compares entity tags (RFC 9110, section 8.8.3.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EtagComparison {
+    /// A weak tag, such as `W/"7"`, matches no revision.
+    Strong,
+    /// A weak tag matches the same revision as a strong one.
+    Weak,
+}
+
 impl RevisionSet {
     const ALL: RevisionSet = RevisionSet::Except(BTreeSet::new());
 
     /// Returns the revisions that the header `name` matches. It is `*`, or a list of entity tags.
-    fn parse(name: &str, text: &[u8], matches_weak: bool) -> Result<RevisionSet, Error> {
+    fn parse(name: &str, text: &[u8], comparison: EtagComparison) -> Result<RevisionSet, Error> {
         let malformed = |problem: &str| Error::MalformedHeader(format!("{name} {problem}"));
         let mut rest = text.trim_ascii();
         let mut revisions = BTreeSet::new();
@@ -282,7 +295,9 @@ impl RevisionSet {
             let (tag, after) = split_tag(weak.unwrap_or(&rest[start..])).ok_or_else(|| {
                 malformed("is malformed; give * or revisions in double quotes, as in the ETag")
             })?;
-            revisions.extend(revision_of(tag).filter(|_| matches_weak || weak.is_none()));
+            revisions.extend(
+                revision_of(tag).filter(|_| comparison == EtagComparison::Weak || weak.is_none()),
+            );
             if revisions.len() > MAX_TAGS {
                 return Err(malformed(&format!("has more than {MAX_TAGS} revisions")));
             }

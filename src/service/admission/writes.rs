@@ -237,25 +237,36 @@ impl<T> LaneQueue<T> {
         }
     }
 
-    /// Records that a pending write was applied or has failed, and updates the measured commit
-    /// time.
-    pub(crate) fn finish(&mut self, ticket: WriteTicket, is_applied: bool, now_ms: u64) {
+    /// Records that a pending write was applied, and updates the measured commit time.
+    pub(crate) fn finish_applied(&mut self, ticket: WriteTicket, now_ms: u64) {
+        if let Some(took_ms) = self.release_ticket(ticket, now_ms) {
+            self.record_round(took_ms);
+        }
+    }
+
+    /// Records that a pending write has failed. A quick rejection says nothing about the duration
+    /// of a commit, so the failure counts toward the measured commit time only if it was slow.
+    pub(crate) fn finish_failed(&mut self, ticket: WriteTicket, now_ms: u64) {
+        if let Some(took_ms) = self.release_ticket(ticket, now_ms)
+            && took_ms > self.median_round_ms()
+        {
+            self.record_round(took_ms);
+        }
+    }
+
+    /// Releases the bytes of a pending write. Returns its duration if it is the timed write.
+    fn release_ticket(&mut self, ticket: WriteTicket, now_ms: u64) -> Option<u64> {
         assert!(ticket.bytes <= self.pending_bytes, "only an admitted write finishes");
         self.pending_bytes -= ticket.bytes;
 
-        let Some((_, admitted_ms)) =
-            self.timed_write.take_if(|(timed_write, _)| timed_write.number == ticket.number)
-        else {
-            return;
-        };
+        let (_, admitted_ms) =
+            self.timed_write.take_if(|(timed_write, _)| timed_write.number == ticket.number)?;
+        Some(now_ms.saturating_sub(admitted_ms))
+    }
 
-        // A quick rejection says nothing about the duration of a commit, so a failure counts only
-        // if it was slow.
-        let took_ms = now_ms.saturating_sub(admitted_ms);
-        if is_applied || took_ms > self.median_round_ms() {
-            self.rounds_ms.rotate_right(1);
-            self.rounds_ms[0] = took_ms;
-        }
+    fn record_round(&mut self, took_ms: u64) {
+        self.rounds_ms.rotate_right(1);
+        self.rounds_ms[0] = took_ms;
     }
 
     /// Returns whether a write that has waited for `waited_ms` would probably not commit in the
@@ -323,7 +334,7 @@ mod tests {
             for took_ms in rounds_ms {
                 let ticket = queue.new_ticket(1);
                 queue.admit(client(1), ticket, 0);
-                queue.finish(ticket, true, took_ms);
+                queue.finish_applied(ticket, took_ms);
             }
             queue
         };

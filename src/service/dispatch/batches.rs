@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
-use super::ClientService;
 use super::records::is_slow;
+use super::{CallRunKind, ClientService};
 use crate::service::call::{CallWait, ServiceCall};
 use crate::service::call_id::CallId;
-use crate::service::context::{HandlerContext, HandlerResult, Suspend};
+use crate::service::context::{HandlerContext, HandlerResult, ReadConsistency, Suspend};
 use crate::service::guard;
 use crate::service::record::CallTimes;
 use crate::service::shards::gets::{BatchedGet, GetBatch, ShardGets};
@@ -60,7 +60,7 @@ impl ClientService {
             }
             _ => self.open_each(batch.rest.into_iter().flat_map(|(_, gets)| gets), now_ms),
         }
-        self.run(id, false, now_ms);
+        self.run(id, CallRunKind::Inline, now_ms);
     }
 
     /// Continues the batch whose first get is `id`, if there is one, now that its read index is
@@ -120,7 +120,7 @@ impl ClientService {
             // With this wait, the time so far is recorded as time spent waiting for the quorum.
             call.wait = CallWait::Sleep;
             self.calls.insert(id, call);
-            self.run(id, false, now_ms);
+            self.run(id, CallRunKind::Inline, now_ms);
         }
     }
 
@@ -156,8 +156,8 @@ impl ClientService {
             now_ms,
         };
 
-        guard::authorize(&envelope.request, &envelope.head, false, cx)?;
-        cx.wait_until_readable(guard::is_stale(&envelope.request))?;
+        guard::authorize(&envelope.request, &envelope.head, guard::CallPhase::Handler, cx)?;
+        cx.wait_until_readable(ReadConsistency::stale_if(guard::is_stale(&envelope.request)))?;
         Ok(cx.permissions()?.readable())
     }
 

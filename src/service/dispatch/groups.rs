@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use super::records::is_slow;
 use super::writes::QueuedWrite;
-use super::{ClientService, ServiceAction};
+use super::{CallRunKind, ClientService, ServiceAction};
 use crate::service::admission::writes::WriteTicket;
 use crate::service::call::{CallEnvelope, CallWait, ServiceCall, wait_ms};
 use crate::service::call_id::CallId;
@@ -143,7 +143,7 @@ impl ClientService {
         }
 
         let cx = &mut self.context(group.writes[0].id, &mut template.state, now_ms);
-        if guard::authorize(request, head, false, cx).is_err() {
+        if guard::authorize(request, head, guard::CallPhase::Handler, cx).is_err() {
             return false;
         }
 
@@ -313,7 +313,7 @@ impl ClientService {
             }
         };
 
-        self.writes[write.ticket.lane].finish(write.ticket, true, now_ms);
+        self.writes[write.ticket.lane].finish_applied(write.ticket, now_ms);
         self.pending_writes -= 1;
 
         self.groups.results.resize_with(self.layout.executors, Vec::new);
@@ -376,7 +376,7 @@ impl ClientService {
             let (_, ticket) = self.groups.tickets.take(write.id).expect("the write waits");
             let call = self.call_from_template(&template, write.envelope, ticket);
             self.calls.insert(write.id, call);
-            self.run(write.id, false, now_ms);
+            self.run(write.id, CallRunKind::Inline, now_ms);
         }
 
         // Remove the group only after its writes are queued. Otherwise the client would lose its

@@ -120,6 +120,15 @@ pub struct ClientService {
 }
 
 /// The methods that the driver calls, and the handling of the replica's results.
+/// The way in which a run of a call was scheduled, which limits the work that it may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CallRunKind {
+    /// The call runs directly after the event that it waited for, and may do only a little work.
+    Inline,
+    /// The call was taken from the run queue, and has a full time slice.
+    TimeSlice,
+}
+
 impl ClientService {
     /// Creates a service without calls.
     #[must_use]
@@ -205,7 +214,7 @@ impl ClientService {
             for &id in reads {
                 let Some(call) = self.calls.get_mut(id) else { continue };
                 call.state.has_read_index = true;
-                self.run(id, false, now_ms);
+                self.run(id, CallRunKind::Inline, now_ms);
             }
         }
     }
@@ -221,7 +230,7 @@ impl ClientService {
             };
 
             if let Some(ticket) = call.ticket.take() {
-                self.writes[ticket.lane].finish(ticket, true, now_ms);
+                self.writes[ticket.lane].finish_applied(ticket, now_ms);
             }
             if let Some(record) = &mut call.trace.draft {
                 record.subject.record_effect(
@@ -233,7 +242,7 @@ impl ClientService {
 
             call.state.applied = Some(applied);
             call.state.is_write_unresolved = false;
-            self.run(id, false, now_ms);
+            self.run(id, CallRunKind::Inline, now_ms);
         }
         self.send_results();
     }
@@ -258,7 +267,7 @@ impl ClientService {
 
         state.job_result = Some(Box::new(result));
         state.permits = None;
-        self.run(id, false, now_ms);
+        self.run(id, CallRunKind::Inline, now_ms);
     }
 
     /// Records the Unix time that corresponds to `now_ms`. The expiry of tokens is measured in Unix
@@ -339,7 +348,7 @@ impl ClientService {
         let next = self.run_queue.borrow_mut().pop();
         // The call may have ended since a budget put it into the run queue.
         if let Some(id) = next.filter(|id| self.calls.get_mut(*id).is_some()) {
-            self.run(id, true, now_ms);
+            self.run(id, CallRunKind::TimeSlice, now_ms);
         }
 
         self.keep_watched_history();
@@ -457,25 +466,27 @@ impl ClientService {
         self.calls.insert(id, ServiceCall::new(envelope, &self.shared.limits, now_ms));
         match rejection {
             Some(error) => self.end(id, Err(error), now_ms),
-            None => self.run(id, false, now_ms),
+            None => self.run(id, CallRunKind::Inline, now_ms),
         }
     }
 
     /// Runs the handler or the stream of a call until it responds or waits.
-    fn run(&mut self, id: CallId, has_time_slice: bool, now_ms: u64) {
+    fn run(&mut self, id: CallId, kind: CallRunKind, now_ms: u64) {
         let ServiceCall { is_receiving, envelope, stream, state, is_closed, .. } =
             self.calls.expect_mut(id);
         if *is_closed {
             return self.end_with_limit(id, Ok(None), self.shared.limits.keys_per_slice, now_ms);
         }
 
+        let has_time_slice = kind == CallRunKind::TimeSlice;
         let ClientService { replica, watchers, shared, .. } = self;
         let cx =
             &mut HandlerContext { replica, watchers, shared, id, state, has_time_slice, now_ms };
         let CallEnvelope { head, request, .. } = &**envelope;
 
         let had_stream = stream.is_some();
-        let admitted = guard::authorize(request, head, had_stream, cx);
+        let phase = if had_stream { guard::CallPhase::Stream } else { guard::CallPhase::Handler };
+        let admitted = guard::authorize(request, head, phase, cx);
         let next = admitted.and_then(|()| match stream {
             Some(stream) => stream.next(cx),
             None => request.handle(cx).and_then(|reply| match reply {

@@ -409,9 +409,7 @@ fn watch_record(
     auth: &AuthStore,
 ) -> CallRecord {
     let mut record = CallRecord { outcome: CallOutcome::of(error), ..draft_of(call, auth) };
-    record
-        .subject
-        .add_span(false, KeySpan::new(SpanOperation::Read, &filter.key, &filter.range_end));
+    record.subject.add_span(KeySpan::new(SpanOperation::Read, &filter.key, &filter.range_end));
     record
 }
 

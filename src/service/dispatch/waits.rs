@@ -1,6 +1,6 @@
 //! Begins and ends the waits of calls, and handles their timers.
 
-use super::ClientService;
+use super::{CallRunKind, ClientService};
 use crate::service::admission::budget::BudgetPermit;
 use crate::service::call::{CallWait, ServiceCall};
 use crate::service::call_id::CallId;
@@ -54,7 +54,7 @@ impl ClientService {
     /// so that a long queue cannot make the lease expire.
     pub(super) fn resume(&mut self, id: CallId, now_ms: u64) {
         if self.calls.expect_mut(id).method().keeps_alive() {
-            self.run(id, false, now_ms);
+            self.run(id, CallRunKind::Inline, now_ms);
         } else {
             self.wait(id, CallWait::TimeSlice, None, now_ms);
         }
@@ -121,7 +121,7 @@ impl ClientService {
                 self.waiting_with_budgets.remove(&id);
                 call.trace.times.backpressure = Some(queue.reason);
             } else {
-                queue.finish(ticket, false, now_ms);
+                queue.finish_failed(ticket, now_ms);
             }
         }
 

@@ -5,7 +5,8 @@ use crate::proto::mokv::v1;
 use crate::raft::TransferError;
 use crate::replica::{CapacityAlarms, FinalizeStatus, LeaveError, MAX_SKEW_MS, ReplicaEvent};
 use crate::service::context::{
-    CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep, Suspend,
+    CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, ReadConsistency, StreamStep,
+    Suspend,
 };
 use crate::service::error::Error;
 use crate::types::{ClusterId, NodeId};
@@ -146,7 +147,7 @@ pub(crate) fn finalize_upgrade(
 ) -> HandlerResult<HandlerReply<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse>> {
     // Catch up first, so that the decision uses the cluster's current members and format even if
     // this member is behind.
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     Ok(HandlerReply::Stream(Box::new(FinalizeUpgradeStream { was_requested: false })))
 }
 

@@ -12,7 +12,9 @@ use crate::service::auth::password::{
     AuthJob, AuthJobResult, AuthTask, MAX_PASSWORD_BYTES, decode_hash, significant_bytes,
 };
 use crate::service::auth::token::AuthCache;
-use crate::service::context::{BudgetKind, HandlerContext, HandlerResult, Suspend};
+use crate::service::context::{
+    BudgetKind, HandlerContext, HandlerResult, ReadConsistency, Suspend,
+};
 use crate::service::error::{Error, OverloadCause};
 use crate::store::{AuthError, AuthStore, ROOT, check_change};
 use crate::types::{AuthChange, AuthUser, Command, UserId};
@@ -58,7 +60,7 @@ pub(crate) fn status(
     _: &pb::AuthStatusRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<pb::AuthStatusResponse> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     let header = Some(cx.replica.header());
     let auth = cx.replica.store().auth();
     Ok(pb::AuthStatusResponse {
@@ -84,7 +86,9 @@ pub(crate) fn authenticate(
     }
 
     cx.wait_for_election()?;
-    cx.wait_until_readable(!cx.has_leader() && cx.replica.has_caught_up())?;
+    cx.wait_until_readable(ReadConsistency::stale_if(
+        !cx.has_leader() && cx.replica.has_caught_up(),
+    ))?;
     if !cx.replica.store().auth().is_enabled() {
         return Err(Error::AuthNotEnabled.into());
     }
@@ -161,7 +165,7 @@ pub(crate) fn log_in(
         // Another member may already have confirmed a new user or password, so catch up first. A
         // stale read catches up only after the check has failed, as with a token, because this
         // member's leader may just have been lost.
-        cx.wait_until_readable(is_stale)?;
+        cx.wait_until_readable(ReadConsistency::stale_if(is_stale))?;
         let user = verify_password(&login.name, &login.password, cx);
         if matches!(user, Err(Suspend::Fail(_))) && cx.has_leader() && !cx.state.has_read_index {
             cx.release(BudgetKind::PasswordJobs);
@@ -215,7 +219,7 @@ pub(crate) fn user_get(
     request: &pb::AuthUserGetRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<pb::AuthUserGetResponse> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     let user = cx.replica.store().auth().user(&request.name).ok_or(AuthError::UserNotFound)?;
     Ok(pb::AuthUserGetResponse { header: Some(cx.replica.header()), roles: user.roles.clone() })
 }
@@ -255,7 +259,7 @@ pub(crate) fn role_list(
 
 /// Waits for a read index, a time slice and response memory, before users or roles are listed.
 fn prepare_list(cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     cx.wait_for_time_slice()?;
     cx.reserve(BudgetKind::ResponseBytes, cx.replica.store().auth().memory_bytes())
 }

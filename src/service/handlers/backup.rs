@@ -8,7 +8,8 @@ use crate::backup::etcd::EtcdEncoder;
 use crate::backup::{BackupEncoder, BackupWriter, ETCD_STORAGE_VERSION};
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::{Error, OverloadCause};
 use crate::store::{ReaderKind, StoreView};
@@ -20,7 +21,7 @@ pub(crate) fn snapshot(
     _: &SnapshotRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<SnapshotRequest, SnapshotResponse>> {
-    cx.wait_until_readable(true)?;
+    cx.wait_until_readable(ReadConsistency::Stale)?;
     cx.reserve(BudgetKind::Backups, 1)?;
 
     let format = cx.state.backup_format;

@@ -11,7 +11,8 @@ use prost::Message;
 use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
 use crate::store::{
@@ -63,7 +64,7 @@ pub(crate) fn browse(
         return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
     }
 
-    cx.wait_until_readable(request.stale)?;
+    cx.wait_until_readable(ReadConsistency::stale_if(request.stale))?;
     let quotas =
         if request.with_quotas { overlapping_quotas(&request.prefix, cx)? } else { Vec::new() };
     let quota_bytes: usize =

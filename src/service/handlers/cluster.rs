@@ -4,7 +4,8 @@
 use crate::proto::etcdserverpb as pb;
 use crate::replica::ReplicaEvent;
 use crate::service::context::{
-    CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep, Suspend,
+    CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, ReadConsistency, StreamStep,
+    Suspend,
 };
 use crate::service::error::Error;
 use crate::types::{
@@ -22,7 +23,7 @@ pub(crate) fn member_list(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<pb::MemberListResponse> {
     if request.linearizable {
-        cx.wait_until_readable(false)?;
+        cx.wait_until_readable(ReadConsistency::Linearizable)?;
     }
     let members = members(cx);
     let has_no_url = members.iter().all(|member| member.client_urls.is_empty());
@@ -39,7 +40,7 @@ pub(crate) fn member_add(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<pb::MemberAddRequest, pb::MemberAddResponse>> {
     check_urls(&request.peer_urls)?;
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     let kind =
         if request.is_learner { MemberChangeKind::AddLearner } else { MemberChangeKind::AddVoter };
     begin_change(kind, cx.replica.new_member_id(), &request.peer_urls, cx, |change, cx| {
@@ -91,7 +92,7 @@ fn check_urls(urls: &[String]) -> Result<(), MemberChangeError> {
 
 /// Waits until the member list is up to date, and returns the member with this id.
 fn find_member(id: u64, cx: &mut HandlerContext<'_>) -> HandlerResult<MemberEntry> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     let entry = cx.replica.member_entries().into_iter().find(|entry| entry.id == id);
     entry.ok_or(MemberChangeError::NoSuchMember.into())
 }

@@ -17,7 +17,8 @@ use super::kv;
 use super::queue::{LockCandidate, LockQueue, proclaim_txn, resign_txn};
 use crate::proto::v3electionpb::{self as pb, LeaderRequest, LeaderResponse};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
 use crate::store::{KeyValueContent, Version, messages};
@@ -83,7 +84,7 @@ fn begin_leader_stream(
     is_observing: bool,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<LeaderRequest, LeaderResponse>> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     Ok(HandlerReply::Stream(Box::new(LeaderStream {
         queue: LockQueue::new(&request.name),
         is_observing,

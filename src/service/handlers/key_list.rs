@@ -15,7 +15,8 @@ use super::{browse, watch};
 use crate::proto::mokv::v1::BrowseRequest;
 use crate::service::admission::budget::BudgetPermit;
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::{Error, OverloadCause};
 use crate::service::watchers::WatcherSlot;
@@ -103,7 +104,7 @@ pub(crate) fn read(
     request: &KeysRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<KeysRequest, KeysResponse>> {
-    cx.wait_until_readable(request.is_stale)?;
+    cx.wait_until_readable(ReadConsistency::stale_if(request.is_stale))?;
     if cx.replica.store().format() == StoreFormat::FIRST {
         return Err(Error::NotUpgraded.into());
     }

@@ -38,7 +38,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::service::admission::limits::ClientLimits;
 use crate::service::context::{
-    CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency, StreamStep, Suspend,
 };
 use crate::service::error::{Error, OverloadCause, WriteOutcome};
 use crate::store::{CommandEffect, StoreError};
@@ -146,7 +146,7 @@ pub(crate) fn put(
     // member that is further ahead. Catch up first.
     let applied = cx.replica.store().revision().0;
     if request.compared_revisions().any(|revision| revision > applied) {
-        cx.wait_until_readable(false)?;
+        cx.wait_until_readable(ReadConsistency::Linearizable)?;
     }
     cx.wait_until_caught_up()?;
 
@@ -159,7 +159,7 @@ pub(crate) fn renew(
     request: &RenewKeyRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<RenewKeyRequest, bool>> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     Ok(HandlerReply::Stream(Box::new(KeyRenewal { key: request.key.clone(), renewed_lease: None })))
 }
 

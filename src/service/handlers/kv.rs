@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, ResponseHeader, TxnRequest, TxnResponse};
 use crate::service::context::{
-    BudgetKind, CallWrite, HandlerContext, HandlerReply, HandlerResult, Suspend,
+    BudgetKind, CallWrite, HandlerContext, HandlerReply, HandlerResult, ReadConsistency, Suspend,
 };
 use crate::service::error::Error;
 use crate::service::response::MessageChunk;
@@ -125,7 +125,7 @@ fn query(
 ) -> HandlerResult<HandlerReply<TxnRequest, MessageChunk<TxnResponse>>> {
     let limits = &cx.shared.limits;
     check(request, limits.txn)?;
-    cx.wait_until_readable(is_serializable(request))?;
+    cx.wait_until_readable(ReadConsistency::stale_if(is_serializable(request)))?;
 
     let estimate = estimate(request, 4 * limits.keys_per_slice, cx)?;
     cx.reserve(
@@ -182,7 +182,7 @@ pub(crate) fn compact(
     let revision = Revision(u64::try_from(request.revision).unwrap_or(0));
     let (header, _) = cx.commit(|cx| {
         if !cx.replica.has_caught_up() {
-            cx.wait_until_readable(false)?;
+            cx.wait_until_readable(ReadConsistency::Linearizable)?;
         }
         // Always attach a user. A command without one counts as the leader's automatic compaction,
         // and would skip the permission check.

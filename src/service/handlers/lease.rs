@@ -9,7 +9,8 @@ use bytes::Bytes;
 use crate::proto::etcdserverpb::{self as pb, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use crate::service::admission::limits::ClientLimits;
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::{Error, OverloadCause};
 use crate::service::response::ResponseBatch;
@@ -95,7 +96,7 @@ pub(crate) fn time_to_live(
     request: &pb::LeaseTimeToLiveRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse>> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     Ok(match request.keys {
         true => HandlerReply::Stream(Box::new(LeaseKeysStream {
             id: request.id,
@@ -109,7 +110,7 @@ pub(crate) fn leases(
     _: &pb::LeaseLeasesRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse>> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     Ok(HandlerReply::Stream(Box::<LeaseListStream>::default()))
 }
 

@@ -7,7 +7,8 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::replica::ServerRole;
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
 use crate::store::{StateHash, StoreView, Version};
@@ -78,7 +79,7 @@ pub(crate) fn defragment(
 /// Waits for a read index only while the store is still being recovered. Afterwards, the call needs
 /// no leader.
 fn wait_until_recovered(cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
-    cx.require_caught_up().or_else(|_| cx.wait_until_readable(false))
+    cx.require_caught_up().or_else(|_| cx.wait_until_readable(ReadConsistency::Linearizable))
 }
 
 pub(crate) fn hash(

@@ -11,8 +11,8 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::mokv::v1::{PipelineLimits, PipelineResponse};
 use crate::replica::ServerView;
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep,
-    Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
 use crate::service::response::GetResponses;
@@ -24,7 +24,7 @@ pub(crate) fn get(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<GetResponses> {
     let key = checked_key(&request.key)?;
-    cx.wait_until_readable(request.stale)?;
+    cx.wait_until_readable(ReadConsistency::stale_if(request.stale))?;
     let version = cx.replica.get(key).ok_or(Error::KeyNotFound)?.clone();
     cx.reserve(BudgetKind::ResponseBytes, version.payload_bytes())?;
     Ok(GetResponses([version].into()))
@@ -74,7 +74,7 @@ pub(crate) fn list(
     (): &(),
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<(), GetResponses>> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
 
     Ok(HandlerReply::Stream(Box::new(ListPageStream {
         view: cx.replica.reader().open_view(None)?,

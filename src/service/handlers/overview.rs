@@ -8,8 +8,8 @@ use super::admin::{alarm_names, certificate_warnings};
 use crate::proto::mokv::v1;
 use crate::replica::{MemberProgress, MemberStatusReport, NotReadyReason, ServerRole, ServerView};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep,
-    Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::store::Version;
 use crate::types::{Lease, NodeId};
@@ -145,7 +145,7 @@ pub(crate) fn leases(
     request: &v1::LeasesRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<v1::LeasesResponse> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     cx.wait_for_time_slice()?;
     let store = cx.replica.store();
     let is_root = cx.permissions()?.check_root().is_ok();

@@ -22,7 +22,7 @@ use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::proto::v3electionpb::LeaderKey;
 use crate::service::context::{
-    CallState, CallStream, HandlerContext, HandlerResult, StreamStep, Suspend,
+    CallState, CallStream, HandlerContext, HandlerResult, ReadConsistency, StreamStep, Suspend,
 };
 use crate::service::error::{Error, OverloadCause};
 use crate::service::watchers::WatcherSlot;
@@ -259,7 +259,9 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
             }
             // Confirm with a quorum before granting the lock: the lease may have expired while this
             // member was partitioned.
-            LockStage::First { has_waited: true } => cx.wait_until_readable(false)?,
+            LockStage::First { has_waited: true } => {
+                cx.wait_until_readable(ReadConsistency::Linearizable)?
+            }
             _ => {}
         }
 

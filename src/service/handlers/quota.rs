@@ -6,7 +6,7 @@ use prost::Message;
 
 use super::browse::overlapping_quotas;
 use crate::proto::mokv::v1;
-use crate::service::context::{BudgetKind, HandlerContext, HandlerResult};
+use crate::service::context::{BudgetKind, HandlerContext, HandlerResult, ReadConsistency};
 use crate::service::error::Error;
 use crate::store::CommandEffect;
 use crate::types::{Command, MAX_KEY_BYTES, PrefixQuota, StoreFormat};
@@ -36,7 +36,7 @@ pub(crate) fn list(
     request: &v1::QuotasRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<v1::QuotasResponse> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     let response = v1::QuotasResponse { quotas: overlapping_quotas(&request.prefix, cx)? };
     cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
     Ok(response)

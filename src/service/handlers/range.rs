@@ -6,7 +6,8 @@
 use super::chunked_response::{COLLECTED_BYTES, ChunkedResponse};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
 use crate::service::response::{EncodeResponse, MessageChunk, SmallRange};
@@ -20,7 +21,7 @@ pub(crate) fn range(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<RangeRequest, RangeChunk>> {
     check_range(request)?;
-    cx.wait_until_readable(request.serializable)?;
+    cx.wait_until_readable(ReadConsistency::stale_if(request.serializable))?;
     if is_plain_get(request) {
         return get(request, cx).map(HandlerReply::Done);
     }

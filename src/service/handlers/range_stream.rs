@@ -5,7 +5,8 @@ use prost::Message;
 
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
 use crate::store::{
@@ -25,7 +26,7 @@ pub(crate) fn range_stream(
         return Err(Error::NotStreamable("revision filters").into());
     }
 
-    cx.wait_until_readable(request.serializable)?;
+    cx.wait_until_readable(ReadConsistency::stale_if(request.serializable))?;
     let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
     let counting =
         cx.replica.store().begin_read(RangeRequest { count_only: true, ..request.clone() })?;

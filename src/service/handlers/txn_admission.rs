@@ -5,7 +5,7 @@ use prost::Message;
 
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
-use crate::service::context::{BudgetKind, HandlerContext, HandlerResult};
+use crate::service::context::{BudgetKind, HandlerContext, HandlerResult, ReadConsistency};
 use crate::service::error::Error;
 use crate::store::{TxnCost, TxnLimits, check_txn, deletes_own_put, is_read_only};
 use crate::types::{Command, StoreFormat};
@@ -83,7 +83,7 @@ pub(super) fn estimate(
 pub(crate) fn admit(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
     if !cx.replica.has_caught_up() {
         // The estimate depends on the data, so this member must catch up first.
-        cx.wait_until_readable(false)?;
+        cx.wait_until_readable(ReadConsistency::Linearizable)?;
     }
     if cx.replica.store().format() < StoreFormat::PUT_THEN_DELETE && deletes_own_put(request) {
         cx.require_format(StoreFormat::PUT_THEN_DELETE)?;

@@ -81,7 +81,9 @@ impl CallSubject {
     pub(in crate::service) fn of(request: &Request) -> CallSubject {
         let mut subject = CallSubject::default();
         let is_write = txn_of(request).is_some_and(|txn| !is_read_only(txn));
-        visit_spans(request, &mut |span| subject.add_span(is_write, span));
+        visit_spans(request, &mut |span| {
+            if is_write { subject.add_unless_read(span) } else { subject.add_span(span) }
+        });
         subject.facts = facts(request);
         for (_, text) in &mut subject.facts {
             text.truncate(text.floor_char_boundary(MAX_NAME_BYTES));
@@ -117,21 +119,23 @@ impl CallSubject {
     fn add_deletes(&mut self, revision: Revision, count: usize, store: &Store) {
         let events = store.events_from(EventCursor::at(revision)).take(count.min(MAX_SPANS));
         for event in events.take_while(|event| event.revision() == revision) {
-            self.add_span(true, KeySpan::new(SpanOperation::Delete, event.key(), &[]));
+            self.add_span(KeySpan::new(SpanOperation::Delete, event.key(), &[]));
         }
         self.deleted = count as u64;
         self.omitted = (count - self.spans.len()) as u64;
     }
 
-    /// Adds a span, or counts it as omitted if the record is full. With `only_writes`, a read is
-    /// ignored.
-    pub(in crate::service) fn add_span(&mut self, only_writes: bool, span: KeySpan<'_>) {
+    fn add_unless_read(&mut self, span: KeySpan<'_>) {
+        if span.operation != SpanOperation::Read {
+            self.add_span(span);
+        }
+    }
+
+    /// Adds a span, or counts it as omitted if the record is full.
+    pub(in crate::service) fn add_span(&mut self, span: KeySpan<'_>) {
         // Truncate the keys, because a rejected request may have keys that are longer than the
         // store allows.
         let cut = |bytes: &[u8]| Cow::Owned(bytes[..bytes.len().min(MAX_KEY_BYTES + 1)].to_vec());
-        if only_writes && span.operation == SpanOperation::Read {
-            return;
-        }
         if self.spans.len() == MAX_SPANS {
             self.omitted += 1;
         } else {
@@ -159,7 +163,7 @@ impl CallSubject {
             (CommandEffect::Txn(response), _) => {
                 if let Some(txn) = txn_of(request) {
                     (self.spans, self.omitted) = Default::default();
-                    visit_txn(txn, Some(response), &mut |span| self.add_span(true, span));
+                    visit_txn(txn, Some(response), &mut |span| self.add_unless_read(span));
                 }
                 let (puts, deleted) = count_changes(response);
                 self.deleted = deleted;
