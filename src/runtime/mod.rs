@@ -31,7 +31,8 @@ use nix::unistd::Pid;
 
 pub(crate) use file::{DirectFile, submit_writes};
 pub use net::{
-    DetachedSocket, StreamAddress, StreamListener, StreamSocket, UdpSocket, bind_ip_socket,
+    DetachedSocket, PortSharing, StreamAddress, StreamListener, StreamSocket, UdpSocket,
+    bind_ip_socket,
 };
 pub use task::AsyncTimer;
 pub(crate) use task::{

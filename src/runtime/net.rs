@@ -82,7 +82,7 @@ impl StreamListener {
     /// Listens on `addr`. A stale Unix socket file, on which no process listens, is replaced.
     pub fn bind(addr: &StreamAddress) -> io::Result<StreamListener> {
         let socket = match addr {
-            StreamAddress::Ip(addr) => bind_ip_socket(*addr, Type::STREAM, true)?,
+            StreamAddress::Ip(addr) => bind_ip_socket(*addr, Type::STREAM, PortSharing::Shared)?,
             StreamAddress::Unix(path) => {
                 let is_socket =
                     fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
@@ -98,7 +98,10 @@ impl StreamListener {
 
     /// Listens on `addr` without `SO_REUSEPORT`, so it fails if another socket listens there.
     pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<StreamListener> {
-        StreamListener::listen(bind_ip_socket(addr, Type::STREAM, false)?, addr.into())
+        StreamListener::listen(
+            bind_ip_socket(addr, Type::STREAM, PortSharing::Exclusive)?,
+            addr.into(),
+        )
     }
 
     fn listen(socket: socket2::Socket, mut addr: StreamAddress) -> io::Result<StreamListener> {
@@ -277,12 +280,12 @@ impl AsyncWrite for StreamSocket {
 
 impl UdpSocket {
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
-        UdpSocket::new(bind_ip_socket(addr, Type::DGRAM, true)?, addr)
+        UdpSocket::new(bind_ip_socket(addr, Type::DGRAM, PortSharing::Shared)?, addr)
     }
 
     /// Binds `addr` without `SO_REUSEPORT`, so it fails if another socket is bound there.
     pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<UdpSocket> {
-        UdpSocket::new(bind_ip_socket(addr, Type::DGRAM, false)?, addr)
+        UdpSocket::new(bind_ip_socket(addr, Type::DGRAM, PortSharing::Exclusive)?, addr)
     }
 
     fn new(socket: socket2::Socket, addr: SocketAddr) -> io::Result<UdpSocket> {
@@ -313,19 +316,28 @@ impl UdpSocket {
     }
 }
 
+/// Selects whether other sockets may bind the same address (`SO_REUSEPORT`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortSharing {
+    /// No other socket may bind the address.
+    Exclusive,
+    /// Several sockets may bind the address, if all of them are shared.
+    Shared,
+}
+
 /// Creates and binds an IP socket. An unspecified address binds both IPv4 and IPv6, if the kernel
-/// supports both. Several sockets may bind the same address if all of them set `is_shared`.
+/// supports both.
 pub fn bind_ip_socket(
     addr: SocketAddr,
     kind: Type,
-    is_shared: bool,
+    sharing: PortSharing,
 ) -> io::Result<socket2::Socket> {
     let bind = |addr: SocketAddr| {
         let socket = socket2::Socket::new(Domain::for_address(addr), kind, None)?;
         if addr.is_ipv6() {
             socket.set_only_v6(false)?;
         }
-        rustix::net::sockopt::set_socket_reuseport(&socket, is_shared)?;
+        rustix::net::sockopt::set_socket_reuseport(&socket, sharing == PortSharing::Shared)?;
         // Without `SO_REUSEADDR`, the bind would fail for a minute while the connections of the
         // port's previous user, such as etcd, are in TIME_WAIT.
         socket.set_reuse_address(kind == Type::STREAM)?;

@@ -11,7 +11,7 @@ use crate::replica::lifecycle::startup::PeerSettings;
 use crate::rpc::ListenerScheme;
 use crate::rpc::client_port::{ALPN, ListenerServices};
 use crate::rpc::tls::{TlsConfig, TlsContext, certificates};
-use crate::runtime::{StreamAddress, bind_ip_socket};
+use crate::runtime::{PortSharing, StreamAddress, bind_ip_socket};
 use crate::types::{MAX_URLS, are_valid_urls, host_and_port};
 
 /// The addresses that a server listens on, and the URLs that it advertises.
@@ -162,7 +162,7 @@ impl ResolvedListeners {
             if let StreamAddress::Ip(addr) = addr
                 && addr.port() == 0
             {
-                let holder = bind_ip_socket(*addr, Type::STREAM, false)?;
+                let holder = bind_ip_socket(*addr, Type::STREAM, PortSharing::Exclusive)?;
                 addr.set_port(holder.local_addr()?.as_socket().map_or(0, |local| local.port()));
                 holders.push(holder);
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use socket2::Type;
 
-use crate::runtime::bind_ip_socket;
+use crate::runtime::{PortSharing, bind_ip_socket};
 
 /// The timeout of the test connection. If it expires, the port counts as taken.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// When the address cannot be bound for another reason, for example because it is not local.
 pub fn is_tcp_taken(addr: SocketAddr) -> io::Result<bool> {
-    match bind_ip_socket(addr, Type::STREAM, false) {
+    match bind_ip_socket(addr, Type::STREAM, PortSharing::Exclusive) {
         Ok(_) => Ok(false),
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             match TcpStream::connect_timeout(&addr, PROBE_TIMEOUT) {
@@ -38,7 +38,7 @@ pub fn is_tcp_taken(addr: SocketAddr) -> io::Result<bool> {
 /// # Errors
 /// When the address cannot be bound for another reason.
 pub fn is_udp_taken(addr: SocketAddr) -> io::Result<bool> {
-    match bind_ip_socket(addr, Type::DGRAM, false) {
+    match bind_ip_socket(addr, Type::DGRAM, PortSharing::Exclusive) {
         Ok(_) => Ok(false),
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(true),
         Err(error) => Err(error),

@@ -92,7 +92,11 @@ fn listen(addr: SocketAddr, host: HostAddresses, respond: PathHandler) -> io::Re
 }
 
 fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = crate::runtime::bind_ip_socket(addr, socket2::Type::STREAM, false)?;
+    let socket = crate::runtime::bind_ip_socket(
+        addr,
+        socket2::Type::STREAM,
+        crate::runtime::PortSharing::Exclusive,
+    )?;
     socket.listen(1024).and_then(|()| socket.set_nonblocking(true))?;
     TcpListener::from_std(socket.into())
 }
