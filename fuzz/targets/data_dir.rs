@@ -10,8 +10,8 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use mokv::proto::mvccpb::KeyValue;
 use mokv::storage::{
-    CrashDisk, DiskOp, DurableStorage, FileName, ServerIdentity, SnapshotEncoder, SnapshotSource,
-    read_snapshot, salvage,
+    CrashDisk, DiskOp, DurableStorage, FileName, SalvageExtent, ServerIdentity, SnapshotEncoder,
+    SnapshotSource, read_snapshot, salvage,
 };
 use mokv::types::{
     ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, HardState, HistoryStart,
@@ -48,7 +48,7 @@ fuzz_target!(|damages: Vec<Damage<'_>>| {
             Damage::MissingBlock { file } => drop(named(file).map(|file| disk.lose(file))),
         }
     }
-    if let Ok(found) = salvage(&disk, true) {
+    if let Ok(found) = salvage(&disk, SalvageExtent::All) {
         assert!(found.entries.is_sorted_by(|a, b| a.index() < b.index()), "entries ascend");
     }
     let Ok(Some(recovered)) = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES) else {

@@ -60,7 +60,8 @@ pub use recovery::{
     verify,
 };
 pub use salvage::{
-    ReadableMetadata, SalvageFinding, SalvagedState, read_identity, read_metadata, salvage,
+    ReadableMetadata, SalvageExtent, SalvageFinding, SalvagedState, read_identity, read_metadata,
+    salvage,
 };
 pub use scrub::ScrubPass;
 pub use snapshot::{

@@ -22,6 +22,15 @@ use super::snapshot::{self, SnapshotPart, read_intact_parts, read_snapshot};
 use super::wal::{self, IntactRun, SEGMENT_BYTES, WAL_VERSION};
 use crate::types::{ClusterId, Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
 
+/// The part of a corrupt directory that a salvage saves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SalvageExtent {
+    /// The last consistent state before any corruption.
+    Consistent,
+    /// That state, and also the intact data after the corruption.
+    All,
+}
+
 /// The data that was salvaged from a corrupt directory, from which a backup can be made.
 #[derive(Debug, Default)]
 pub struct SalvagedState {
@@ -180,14 +189,13 @@ pub fn read_identity(disk: &impl DiskReader) -> io::Result<Option<ServerIdentity
     }
 }
 
-/// Finds the last consistent state before any corruption. With `skips_corruption`, also includes
-/// the intact data after the corruption.
+/// Finds the data within `extent` that can be saved from a corrupt directory.
 ///
 /// # Errors
 /// When the directory cannot be listed, or a later release wrote it.
 pub fn salvage(
     disk: &impl DiskReader,
-    skips_corruption: bool,
+    extent: SalvageExtent,
 ) -> Result<SalvagedState, RecoveryError> {
     let files = recovery::list(disk)?;
     let identity = read_identity(disk).ok().flatten();
@@ -220,7 +228,7 @@ pub fn salvage(
     let intact = || runs.iter().flat_map(|run| &run.entries);
     let has_more = partial.is_some() || intact().any(|entry| entry.index() > reached);
 
-    if skips_corruption {
+    if extent == SalvageExtent::All {
         if let Some((meta, missing)) = partial {
             let file = FileName::Snapshot(meta.index);
             salvaged.findings.push(
@@ -245,9 +253,9 @@ pub fn salvage(
     let last = salvaged.last();
     if highest_index > last {
         salvaged.findings.push(SalvageFinding::MissingEntries(last.next(), highest_index));
-        salvaged
-            .findings
-            .extend((has_more && !skips_corruption).then_some(SalvageFinding::LeftOut));
+        salvaged.findings.extend(
+            (has_more && extent == SalvageExtent::Consistent).then_some(SalvageFinding::LeftOut),
+        );
     }
     salvaged.findings.push(SalvageFinding::LogEnd(highest_index.max(last)));
     Ok(salvaged)

@@ -19,7 +19,7 @@ use mokv::replica::lifecycle::startup::{
     BoxedError, DataDirFiles, EtcdFiles, EtcdMember, FileOp, OUTDATED_DATABASE, RestoreInput,
 };
 use mokv::storage::{
-    CrashDisk, DiskOp, DiskReader, FileName, SnapshotPart, read_metadata, salvage,
+    CrashDisk, DiskOp, DiskReader, FileName, SalvageExtent, SnapshotPart, read_metadata, salvage,
 };
 use mokv::types::{ClusterId, Index, MemberEntry, Term};
 
@@ -372,7 +372,7 @@ fn read_at(disk: &CrashDisk, path: &str, offset: u64, len_bytes: usize) -> io::R
 
 fn log_tip(disk: &CrashDisk, dir: &str) -> Option<LogTip> {
     let cluster = read_metadata(&SubdirReader(disk, dir)).ok()?.cluster??;
-    let salvaged = salvage(&SubdirReader(disk, dir), true).ok()?;
+    let salvaged = salvage(&SubdirReader(disk, dir), SalvageExtent::All).ok()?;
     let term = salvaged.entries.last().map_or(salvaged.snapshot.term, |entry| entry.term());
     (salvaged.last() > Index(0)).then_some(LogTip { cluster, index: salvaged.last(), term })
 }

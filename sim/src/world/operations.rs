@@ -10,7 +10,7 @@ use crate::disk::{DirImage, FaultAtlas, LogTip, RestoredBackup};
 use crate::invariants::{ClusterPoint, ClusterRecords, CoveragePoint};
 use mokv::backup::{self, BackupFormat, RestoreTarget};
 use mokv::replica::lifecycle::startup::{self, MemberDir, RebuiltStore};
-use mokv::storage::{DurableStorage, FileName, read_intact_parts, salvage};
+use mokv::storage::{DurableStorage, FileName, SalvageExtent, read_intact_parts, salvage};
 use mokv::types::{Entry, Index, MemberEntry, NodeId, RevisionBump};
 
 /// A backup file, and the position in its cluster's log at which it was taken.
@@ -103,7 +103,9 @@ impl SimWorld {
         let disk = &self.hosts[host_id].disk;
         let files = disk.folder(dir);
         let cluster = disk.log_tip(dir)?.cluster;
-        let salvaged = salvage(&files, false).ok().filter(|state| state.last() > Index(0))?;
+        let salvaged = salvage(&files, SalvageExtent::Consistent)
+            .ok()
+            .filter(|state| state.last() > Index(0))?;
         let mut state = RebuiltStore::new(cluster, 1);
         if salvaged.snapshot.index > Index(0) {
             read_intact_parts(&files, FileName::Snapshot(salvaged.snapshot.index), |part| {

@@ -13,7 +13,7 @@ use crate::server::error::ServeError;
 use crate::server::host::machine::random_u64;
 use crate::server::host::memory;
 use crate::storage::{
-    self, DurableStorage, FileName, SEGMENT_BYTES, SalvageFinding, read_intact_parts,
+    self, DurableStorage, FileName, SEGMENT_BYTES, SalvageExtent, SalvageFinding, read_intact_parts,
 };
 use crate::types::{ClusterId, Entry, Index, Term};
 
@@ -38,21 +38,20 @@ pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<Option<(Index, T
     Ok(recovered.last())
 }
 
-/// Makes a backup from a corrupt data directory. Writes the last state before the first corruption
-/// to `out`, or all intact data if `skips_corruption` is set. Calls `report` for each corruption
-/// and each loss of data.
+/// Makes a backup from a corrupt data directory. Writes the data within `extent` to `out`, and
+/// calls `report` for each corruption and each loss of data.
 ///
 /// # Errors
 /// When a server runs in the data directory, or nothing can be saved.
 pub fn salvage(
     dir: &Path,
-    skips_corruption: bool,
+    extent: SalvageExtent,
     out: &mut impl Write,
     mut report: impl FnMut(&SalvageFinding),
 ) -> Result<(), ServeError> {
     let _lock = data_dir::lock_to_read(dir)?;
     let disk = StdDisk::new(&data_dir::member_dir_of(dir));
-    let salvaged = storage::salvage(&disk, skips_corruption)?;
+    let salvaged = storage::salvage(&disk, extent)?;
     salvaged.findings.iter().for_each(&mut report);
     if salvaged.last() == Index(0) {
         return Err("found no state to save".into());

@@ -6,8 +6,8 @@ use std::io;
 use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::{
-    CrashDisk, DiskOp, DiskReader, DurableStorage, FileName, SalvageFinding, SegmentId,
-    ServerIdentity, SnapshotEncoder, SnapshotSource, UNREADABLE, read_metadata, salvage,
+    CrashDisk, DiskOp, DiskReader, DurableStorage, FileName, SalvageExtent, SalvageFinding,
+    SegmentId, ServerIdentity, SnapshotEncoder, SnapshotSource, UNREADABLE, read_metadata, salvage,
 };
 use crate::types::Index;
 
@@ -48,8 +48,8 @@ fn execute(disk: &mut CrashDisk, ops: &[DiskOp]) {
 
 /// Salvages the disk. Returns the indexes of the saved snapshot and entries, and the findings about
 /// missing data.
-fn saved(disk: &impl DiskReader, skips_corruption: bool) -> (Vec<u64>, Vec<SalvageFinding>) {
-    let mut found = salvage(disk, skips_corruption).expect("the format is known");
+fn saved(disk: &impl DiskReader, extent: SalvageExtent) -> (Vec<u64>, Vec<SalvageFinding>) {
+    let mut found = salvage(disk, extent).expect("the format is known");
     assert_matches!(found.findings[0], SalvageFinding::Corruption(_), "{:?}", found.findings);
     found
         .findings
@@ -66,10 +66,13 @@ fn missing(first: u64, last: u64) -> SalvageFinding {
 fn salvage_ends_before_a_corrupt_block_or_skips_it() {
     let (mut disk, _) = directory(&[2]);
     disk.corrupt(MIDDLE, |bytes| bytes[SECOND_ENTRY] ^= 1);
-    assert_eq!(saved(&disk, false), (vec![2, 3, 4], vec![missing(5, 9), SalvageFinding::LeftOut]));
-    assert_eq!(saved(&disk, true), (vec![2, 3, 4, 6, 7, 8, 9], vec![missing(5, 5)]));
+    assert_eq!(
+        saved(&disk, SalvageExtent::Consistent),
+        (vec![2, 3, 4], vec![missing(5, 9), SalvageFinding::LeftOut])
+    );
+    assert_eq!(saved(&disk, SalvageExtent::All), (vec![2, 3, 4, 6, 7, 8, 9], vec![missing(5, 5)]));
     disk.delete_durably(MIDDLE);
-    assert_eq!(saved(&disk, true), (vec![2, 3, 7, 8, 9], vec![missing(4, 6)]));
+    assert_eq!(saved(&disk, SalvageExtent::All), (vec![2, 3, 7, 8, 9], vec![missing(4, 6)]));
 }
 
 #[test]
@@ -80,8 +83,8 @@ fn corruption_of_data_that_other_files_have_loses_nothing() {
     disk.corrupt(MIDDLE, |bytes| bytes[..4096].fill(0));
     disk.corrupt(FileName::Segment(SegmentId(1)), |bytes| bytes[SECOND_ENTRY] ^= 1);
     disk.corrupt(FileName::Snapshot(Index(8)), |bytes| bytes[5000] ^= 1);
-    for skips_corruption in [false, true] {
-        assert_eq!(saved(&disk, skips_corruption), ((3..=9).collect(), vec![]));
+    for extent in [SalvageExtent::Consistent, SalvageExtent::All] {
+        assert_eq!(saved(&disk, extent), ((3..=9).collect(), vec![]));
     }
 }
 
@@ -91,11 +94,17 @@ fn the_intact_frames_of_a_snapshot_are_saved_if_the_log_before_it_is_gone() {
     let file = FileName::Snapshot(Index(8));
     execute(&mut disk, &storage.truncate_before(Index(9)));
     disk.corrupt(file, |bytes| bytes[5000] ^= 1);
-    assert_eq!(saved(&disk, false), (vec![2], vec![missing(3, 9), SalvageFinding::LeftOut]));
-    assert_eq!(saved(&disk, true), (vec![8, 9], vec![SalvageFinding::MissingVersions(file, 1)]));
+    assert_eq!(
+        saved(&disk, SalvageExtent::Consistent),
+        (vec![2], vec![missing(3, 9), SalvageFinding::LeftOut])
+    );
+    assert_eq!(
+        saved(&disk, SalvageExtent::All),
+        (vec![8, 9], vec![SalvageFinding::MissingVersions(file, 1)])
+    );
     disk.corrupt(file, |bytes| bytes.truncate(700_000));
     assert_eq!(
-        saved(&disk, true),
+        saved(&disk, SalvageExtent::All),
         (vec![8, 9], vec![SalvageFinding::UnknownMissingVersions(file)])
     );
 }
@@ -105,9 +114,9 @@ fn entries_that_a_leader_replaced_are_not_saved() {
     let (mut disk, mut storage) = directory(&[]);
     execute(&mut disk, &storage.append(None, &[entry(3, 2, 1)]));
     disk.corrupt(MIDDLE, |bytes| bytes[SECOND_ENTRY] ^= 1);
-    let found = salvage(&disk, true).expect("the format is known");
+    let found = salvage(&disk, SalvageExtent::All).expect("the format is known");
     assert_eq!(found.entries, [entry(1, 1, 5000), entry(2, 1, 5000), entry(3, 2, 1)]);
-    assert_eq!(saved(&disk, true).1, []);
+    assert_eq!(saved(&disk, SalvageExtent::All).1, []);
 }
 
 /// A disk on which every read that covers the given offset of the given file fails with the given
@@ -135,7 +144,7 @@ impl DiskReader for FailingDisk {
 #[test]
 fn an_unreadable_sector_costs_only_its_entries() {
     let disk = FailingDisk(directory(&[2]).0, MIDDLE, 5000, io::ErrorKind::Other);
-    assert_eq!(saved(&disk, true), (vec![2, 3, 5, 6, 7, 8, 9], vec![missing(4, 4)]));
+    assert_eq!(saved(&disk, SalvageExtent::All), (vec![2, 3, 5, 6, 7, 8, 9], vec![missing(4, 4)]));
 }
 
 #[test]

@@ -15,6 +15,7 @@ use crate::cli::output::{OutputPrinter, progress};
 use crate::cli::quoting::display_name;
 use crate::server::backup::{self as files, BackupVerifier};
 use crate::server::memory_limit_bytes;
+use crate::storage::SalvageExtent;
 
 pub(super) const SAVE_HELP: &str = "\
 If FILE is a backup of another cluster, or has a higher revision, the command first renames it, and warns. \
@@ -35,13 +36,22 @@ pub(crate) struct SaveSourceArgs {
     /// before the corruption (consistent, the default), or also the data behind it (all)
     #[arg(long, value_name = "EXTENT", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "consistent", requires = "data_dir", conflicts_with = "keep")]
-    salvage: Option<SalvageExtent>,
+    salvage: Option<SalvageExtentArg>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum SalvageExtent {
+enum SalvageExtentArg {
     Consistent,
     All,
+}
+
+impl From<SalvageExtentArg> for SalvageExtent {
+    fn from(arg: SalvageExtentArg) -> SalvageExtent {
+        match arg {
+            SalvageExtentArg::Consistent => SalvageExtent::Consistent,
+            SalvageExtentArg::All => SalvageExtent::All,
+        }
+    }
 }
 
 /// The reason why a backup may lack writes that other members have.
@@ -204,7 +214,7 @@ fn copy(
     };
     let copied = match source.salvage {
         None => files::copy_stopped(dir, out),
-        Some(extent) => files::salvage(dir, extent == SalvageExtent::All, out, |finding| {
+        Some(extent) => files::salvage(dir, extent.into(), out, |finding| {
             // Ignore write errors, so that a closed stderr does not abort the salvage.
             let _ = writeln!(io::stderr(), "{finding}");
         })
