@@ -356,21 +356,31 @@ mod tests {
 
     #[test]
     fn a_list_matches_the_revisions_of_its_exact_tags() {
-        let parse = |text: &str, weak| RevisionSet::parse("If-Match", text.as_bytes(), weak);
+        let parse =
+            |text: &str, comparison| RevisionSet::parse("If-Match", text.as_bytes(), comparison);
         for (text, strong, weak) in [
             ("", vec![], vec![]),
             (", \"7\"\t,,W/\"8\" ,", vec![7], vec![7, 8]),
             (r#""1,2", "*", "", "ö\", "3""#, vec![3], vec![3]),
             (r#""0", "07", "+7", "-7", "9223372036854775808""#, vec![], vec![]),
         ] {
-            assert_eq!(parse(text, false), Ok(RevisionSet::Only(BTreeSet::from_iter(strong))));
-            assert_eq!(parse(text, true), Ok(RevisionSet::Only(BTreeSet::from_iter(weak))));
+            assert_eq!(
+                parse(text, EtagComparison::Strong),
+                Ok(RevisionSet::Only(BTreeSet::from_iter(strong)))
+            );
+            assert_eq!(
+                parse(text, EtagComparison::Weak),
+                Ok(RevisionSet::Only(BTreeSet::from_iter(weak)))
+            );
         }
         for text in ["7", "\"7", "\"7\" \"8\"", "\"7 \"", "w/\"7\"", "W/", "*, \"7\"", "W/*"] {
-            assert!(parse(text, true).is_err(), "{text}");
+            assert!(parse(text, EtagComparison::Weak).is_err(), "{text}");
         }
         let list = |len| (1..=len).map(|it| format!("\"{it}\"")).collect::<Vec<_>>().join(",");
-        assert!(parse(&list(MAX_TAGS), true).is_ok() && parse(&list(MAX_TAGS + 1), true).is_err());
+        assert!(
+            parse(&list(MAX_TAGS), EtagComparison::Weak).is_ok()
+                && parse(&list(MAX_TAGS + 1), EtagComparison::Weak).is_err()
+        );
     }
 
     proptest! {

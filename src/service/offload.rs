@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A worker handles only the common case and returns the stream for anything else, so the rules of
-//! watches are implemented only in `handlers/watch/`. Each event is sent to a worker once,
-//! however many of its watchers want it.
+//! watches are implemented only in `handlers/watch/`. Each event is sent to a worker once, however
+//! many of its watchers want it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

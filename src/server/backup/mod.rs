@@ -18,6 +18,7 @@ mod restore;
 mod stopped;
 mod verifier;
 
+pub use crate::storage::SalvageExtent;
 pub use restore::restore;
 pub use stopped::{copy_stopped, salvage};
 pub use verifier::BackupVerifier;

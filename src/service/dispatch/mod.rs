@@ -30,8 +30,8 @@ use super::auth::password::{AuthJob, AuthJobResult};
 use super::auth::token::CallerCredential;
 use super::call::{CallEnvelope, CallInput, CallOutput, CallWait, ServiceCall};
 use super::context::{
-    BudgetKind, CallId, CallState, HandlerContext, HandlerReply, POLL_MS, SharedHandlerState,
-    StreamStep, Suspend,
+    BudgetKind, CallId, HandlerContext, HandlerReply, POLL_MS, SharedHandlerState, StreamStep,
+    Suspend,
 };
 use super::error::Error;
 use super::methods::{CallShape, MethodMode, Request, Response};
@@ -119,7 +119,6 @@ pub struct ClientService {
     actions: VecDeque<ServiceAction>,
 }
 
-/// The methods that the driver calls, and the handling of the replica's results.
 /// The way in which a run of a call was scheduled, which limits the work that it may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CallRunKind {
@@ -129,6 +128,7 @@ enum CallRunKind {
     TimeSlice,
 }
 
+/// The methods that the driver calls, and the handling of the replica's results.
 impl ClientService {
     /// Creates a service without calls.
     #[must_use]
@@ -518,43 +518,6 @@ impl ClientService {
             Ok(StreamStep::End) => self.end(id, Ok(None), now_ms),
             Err(Suspend::Yield) if has_begun_stream => self.resume(id, now_ms),
             Err(suspend) => self.suspend(id, suspend, now_ms),
-        }
-    }
-
-    /// Ends a call or begins its wait, according to what its handler returned.
-    fn suspend(&mut self, id: CallId, suspend: Suspend, now_ms: u64) {
-        match suspend {
-            Suspend::Fail(error) => self.end(id, Err(error), now_ms),
-            Suspend::WaitForReadIndex => {
-                self.wait(id, CallWait::ReadIndex, None, now_ms);
-                self.replica.request_read(id, now_ms);
-            }
-            Suspend::WaitForCommit(write) => self.commit(id, write, now_ms),
-            Suspend::WaitForJob(job) => {
-                self.wait(id, CallWait::Job, None, now_ms);
-                self.actions.push_back(ServiceAction::Run(id, job));
-            }
-            Suspend::WaitForBudget(resource, amount) => {
-                let state = &mut self.calls.expect_mut(id).state;
-                let CallState { client, give_up_ms, .. } = *state;
-                // An earlier run may hold response memory, which comes last in the order of
-                // budgets. Release it, because waiting for an earlier budget while holding it could
-                // deadlock.
-                state.permit(BudgetKind::ResponseBytes, &self.shared).charge(0);
-                let run_queue = Rc::clone(&self.run_queue);
-                let granted = move || run_queue.borrow_mut().push(client, id);
-                state.permit(resource, &self.shared).enqueue(amount, granted);
-                self.wait(id, CallWait::Budget, Some(give_up_ms), now_ms);
-            }
-            Suspend::Yield => self.wait(id, CallWait::TimeSlice, None, now_ms),
-            Suspend::OffloadToWorker(watchers, until_ms) => {
-                self.offload(id, watchers, until_ms, now_ms)
-            }
-            Suspend::Sleep(for_ms) => self.wait(id, CallWait::Sleep, Some(now_ms + for_ms), now_ms),
-            Suspend::WaitForEvent(until_ms) => {
-                self.calls.expect_mut(id).state.permits = None;
-                self.wait(id, CallWait::Idle, until_ms, now_ms);
-            }
         }
     }
 

@@ -1,12 +1,52 @@
 //! Begins and ends the waits of calls, and handles their timers.
 
-use super::{CallRunKind, ClientService};
+use std::rc::Rc;
+
+use super::{CallRunKind, ClientService, ServiceAction};
 use crate::service::admission::budget::BudgetPermit;
 use crate::service::call::{CallWait, ServiceCall};
 use crate::service::call_id::CallId;
+use crate::service::context::{BudgetKind, CallState, Suspend};
 use crate::service::error::{Error, OverloadCause};
 
 impl ClientService {
+    /// Ends a call or begins its wait, according to what its handler returned.
+    pub(super) fn suspend(&mut self, id: CallId, suspend: Suspend, now_ms: u64) {
+        match suspend {
+            Suspend::Fail(error) => self.end(id, Err(error), now_ms),
+            Suspend::WaitForReadIndex => {
+                self.wait(id, CallWait::ReadIndex, None, now_ms);
+                self.replica.request_read(id, now_ms);
+            }
+            Suspend::WaitForCommit(write) => self.commit(id, write, now_ms),
+            Suspend::WaitForJob(job) => {
+                self.wait(id, CallWait::Job, None, now_ms);
+                self.actions.push_back(ServiceAction::Run(id, job));
+            }
+            Suspend::WaitForBudget(resource, amount) => {
+                let state = &mut self.calls.expect_mut(id).state;
+                let CallState { client, give_up_ms, .. } = *state;
+                // An earlier run may hold response memory, which comes last in the order of
+                // budgets. Release it, because waiting for an earlier budget while holding it could
+                // deadlock.
+                state.permit(BudgetKind::ResponseBytes, &self.shared).charge(0);
+                let run_queue = Rc::clone(&self.run_queue);
+                let granted = move || run_queue.borrow_mut().push(client, id);
+                state.permit(resource, &self.shared).enqueue(amount, granted);
+                self.wait(id, CallWait::Budget, Some(give_up_ms), now_ms);
+            }
+            Suspend::Yield => self.wait(id, CallWait::TimeSlice, None, now_ms),
+            Suspend::OffloadToWorker(watchers, until_ms) => {
+                self.offload(id, watchers, until_ms, now_ms)
+            }
+            Suspend::Sleep(for_ms) => self.wait(id, CallWait::Sleep, Some(now_ms + for_ms), now_ms),
+            Suspend::WaitForEvent(until_ms) => {
+                self.calls.expect_mut(id).state.permits = None;
+                self.wait(id, CallWait::Idle, until_ms, now_ms);
+            }
+        }
+    }
+
     /// Handles the expired timer of a call or of a waiting write group. A group is split into
     /// ordinary calls, which get their own timers.
     pub(super) fn on_timer(&mut self, id: CallId, now_ms: u64) {

@@ -13,9 +13,8 @@ use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::{self, MissingKeys, OldFileDecision, version_of, with_path};
 use crate::cli::output::{OutputPrinter, progress};
 use crate::cli::quoting::display_name;
-use crate::server::backup::{self as files, BackupVerifier};
+use crate::server::backup::{self as files, BackupVerifier, SalvageExtent};
 use crate::server::memory_limit_bytes;
-use crate::storage::SalvageExtent;
 
 pub(super) const SAVE_HELP: &str = "\
 If FILE is a backup of another cluster, or has a higher revision, the command first renames it, and warns. \
