@@ -17,10 +17,11 @@ use super::kv;
 use super::queue::{LockCandidate, LockQueue, proclaim_txn, resign_txn};
 use crate::proto::v3electionpb::{self as pb, LeaderRequest, LeaderResponse};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
-use crate::store::{Version, messages};
+use crate::store::{KeyValueContent, Version, messages};
 
 /// Enters the caller as a candidate, and responds once it is the leader. The response identifies
 /// the caller's key, which `Proclaim` and `Resign` need.
@@ -83,7 +84,7 @@ fn begin_leader_stream(
     is_observing: bool,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<LeaderRequest, LeaderResponse>> {
-    cx.wait_until_readable(false)?;
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
     Ok(HandlerReply::Stream(Box::new(LeaderStream {
         queue: LockQueue::new(&request.name),
         is_observing,
@@ -170,7 +171,7 @@ impl CallStream<LeaderRequest, LeaderResponse> for LeaderStream {
         cx.reserve(BudgetKind::EventBytes, self.pending.iter().map(Version::payload_bytes).sum())?;
         self.last_sent = self.pending.take();
 
-        let kv = messages(self.last_sent.as_slice(), true).pop();
+        let kv = messages(self.last_sent.as_slice(), KeyValueContent::Full).pop();
         let response = LeaderResponse { header: Some(cx.replica.header()), kv };
         Ok(if self.is_observing { StreamStep::More(response) } else { StreamStep::Last(response) })
     }

@@ -5,10 +5,13 @@ use prost::Message;
 
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use crate::service::context::{
-    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, StreamStep, Suspend,
+    BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
+    StreamStep, Suspend,
 };
 use crate::service::error::Error;
-use crate::store::{RangeRead, StoreView, Version, check_range, has_filters, is_by_key, messages};
+use crate::store::{
+    KeyValueContent, RangeRead, StoreView, Version, check_range, has_filters, is_by_key, messages,
+};
 use crate::types::Revision;
 
 pub(crate) fn range_stream(
@@ -23,7 +26,7 @@ pub(crate) fn range_stream(
         return Err(Error::NotStreamable("revision filters").into());
     }
 
-    cx.wait_until_readable(request.serializable)?;
+    cx.wait_until_readable(ReadConsistency::stale_if(request.serializable))?;
     let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
     let counting =
         cx.replica.store().begin_read(RangeRequest { count_only: true, ..request.clone() })?;
@@ -94,7 +97,10 @@ impl CallStream<RangeRequest, RangeStreamResponse> for RangePageStream {
         }
 
         let summary = self.summary.clone().filter(|_| self.remaining_keys == 0).unwrap_or_default();
-        let part = RangeResponse { kvs: messages(&self.page, !self.keys_only), ..summary };
+        let part = RangeResponse {
+            kvs: messages(&self.page, KeyValueContent::keys_only_if(self.keys_only)),
+            ..summary
+        };
         cx.reserve(BudgetKind::ResponseBytes, part.encoded_len())?;
         self.page.clear();
         let response = RangeStreamResponse { range_response: Some(part) };
