@@ -179,18 +179,7 @@ pub(super) fn unrestorable_message(
         UnrestorableReason::Before => format!("{requested} is before the start of the archive"),
     };
 
-    let nearest = nearest.into_iter().flatten().map(|revision| {
-        match reader
-            .catalog(timeline)
-            .map(|catalog| catalog.locate(Some(RestorePoint::Revision(revision))))
-        {
-            Some(Ok(point)) => {
-                format!("revision {revision} ({})", format_local_time(point.time_ms))
-            }
-            _ => format!("revision {revision}"),
-        }
-    });
-    let nearest = Vec::from_iter(nearest).join(" or ");
+    let nearest = describe_revisions(reader, timeline, nearest.into_iter().flatten());
     if !nearest.is_empty() {
         text += &format!("; the nearest that can be restored is {nearest}");
     }
@@ -205,6 +194,24 @@ pub(super) fn unrestorable_message(
         }
     }
     text
+}
+
+/// Formats `revisions` as alternatives, each with its time if the timeline can restore it.
+fn describe_revisions(
+    reader: &ArchiveReader,
+    timeline: u32,
+    revisions: impl Iterator<Item = u64>,
+) -> String {
+    let describe = |revision| {
+        let at = Some(RestorePoint::Revision(revision));
+        match reader.catalog(timeline).map(|catalog| catalog.locate(at)) {
+            Some(Ok(point)) => {
+                format!("revision {revision} ({})", format_local_time(point.time_ms))
+            }
+            _ => format!("revision {revision}"),
+        }
+    };
+    Vec::from_iter(revisions.map(describe)).join(" or ")
 }
 
 pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {

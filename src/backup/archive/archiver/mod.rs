@@ -30,6 +30,10 @@
 //! | it gets SIGTERM | stores the last writes, and exits with 1 if that takes longer than `--timeout` |
 //! | etcd has keys beyond mökv's limits | stores them, and warns once an hour, because a restore into mökv would reject them |
 
+mod base_backup;
+mod output;
+mod timer;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use super::appender::{LineageCheck, SegmentAppender, SegmentSpool, leave_timeline};
@@ -42,10 +46,11 @@ use super::prune::{PruneInitiator, PruneOptions};
 use super::segment::{ArchivePosition, ArchiveSegmentHeader};
 use super::segment_builder::{DivergenceReason, SegmentBuilder, SourceStatus};
 use super::start::{ArchiverCarryOver, ArchiverEndReason, ArchiverStart};
+use base_backup::{BaseBackupStage, PendingBaseBackup};
+pub use output::{ArchiverAction, ArchiverNotice, ArchiverStatus};
+use timer::JobTimer;
 
 const WATCH_PAUSE_MS: u64 = 100;
-/// The minimum and maximum backoff after a failed base backup. It doubles with each failure.
-const BASE_PAUSES_MS: (u64, u64) = (1000, 60_000);
 const MAX_BASE_INTERVAL_MS: u64 = 24 * 3600 * 1000;
 const MAX_PRUNE_INTERVAL_MS: u64 = 3600 * 1000;
 const CHECK_INTERVAL_MS: u64 = 30_000;
@@ -57,126 +62,12 @@ const RETRY_PAUSE_MS: u64 = 1000;
 /// backup due.
 const MIN_LOG_BYTES: u64 = 16 << 20;
 
-/// An action that the archiver asks its driver to execute.
-#[derive(Debug)]
-pub enum ArchiverAction {
-    /// Opens a watch of all keys from this revision, or with `None` from the source's next
-    /// revision. The driver then calls [`on_watch_opened`](TimelineArchiver::on_watch_opened), and
-    /// [`closed`](TimelineArchiver::on_watch_closed) when the watch ends.
-    Watch(Option<u64>),
-    /// Cancels the watch. The driver must pass no further input from it.
-    Unwatch,
-    /// Downloads a backup from the member that serves the watch. The driver then calls
-    /// [`on_download`](TimelineArchiver::on_download).
-    Download,
-    /// Runs a job in the bucket. The driver passes its result to
-    /// [`on_job_result`](TimelineArchiver::on_job_result).
-    Run(BucketJob),
-    /// Logs a notice for the operator.
-    Report(ArchiverNotice),
-    /// Ends this archiver. The driver passes the [`ArchiverCarryOver`] state on to the next
-    /// [`ArchiverStart`].
-    End(ArchiverEndReason, ArchiverCarryOver),
-}
-
-/// An event that is logged for the operator.
-#[derive(Debug)]
-pub enum ArchiverNotice {
-    /// The revisions from the first number to the second, inclusive, could not be archived.
-    Hole(u64, u64),
-    /// `--retention` changes the timeline's stored retention from the first value to the second, in
-    /// milliseconds.
-    Retention(Option<u64>, u64),
-    /// An object is missing or corrupt, so the latest state cannot be restored until a new base
-    /// backup is stored.
-    Lost(ArchiveError),
-    /// A new base backup has replaced the expired objects on a full volume.
-    Replaced,
-}
-
-/// The state of an archiver, for its operator. The times are monotonic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ArchiverStatus {
-    /// The last revision in the bucket.
-    pub stored_revision: u64,
-    /// True if all revisions that were received are stored in the bucket.
-    pub is_flushed: bool,
-    /// Every write that the source acknowledged before this time can be restored. `None` until one
-    /// of this archiver's own probes has confirmed such a time.
-    pub complete_until_ms: Option<u64>,
-    /// The time from which the archive's lag is measured, if known. It is negative if it precedes
-    /// the start of the monotonic clock.
-    pub lag_from_ms: Option<i64>,
-}
-
-/// Schedules a periodic job, so that at most one run is in progress.
-#[derive(Default)]
-struct JobTimer {
-    due_ms: u64,
-    is_running: bool,
-}
-
-impl JobTimer {
-    /// Marks the job as running and returns true, if it is due and not running yet.
-    fn try_start(&mut self, now: ClockReading) -> bool {
-        let should_start = !self.is_running && now.mono_ms >= self.due_ms;
-        if should_start {
-            *self = JobTimer { due_ms: u64::MAX, is_running: true };
-        }
-        should_start
-    }
-
-    /// Marks the job as finished, and schedules the next run after `pause_ms`. An earlier due time
-    /// that was set during the run is kept.
-    fn end(&mut self, now: ClockReading, pause_ms: u64) {
-        *self = JobTimer { due_ms: self.due_ms.min(now.mono_ms + pause_ms), is_running: false };
-    }
-}
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ArchiverWatchState {
     /// No watch is open. The next one opens at this monotonic time.
     Closed(u64),
     Opening,
     Open,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum BaseBackupStage {
-    #[default]
-    Idle,
-    Downloading,
-    Downloaded(BaseBackup),
-    Uploading(BaseBackup),
-    /// The backup is in the bucket, but is only relied on once the next check has found it in a
-    /// listing.
-    Uploaded,
-    Checking,
-}
-
-/// The state of the next base backup, from its download to the check after its upload.
-#[derive(Default)]
-struct PendingBaseBackup {
-    stage: BaseBackupStage,
-    due_ms: u64,
-    pause_ms: u64,
-    /// The lineage (see `SegmentBuilder::lineage`) of the watch that was open when the download
-    /// began. The backup is discarded if the log continues with another lineage, which may be
-    /// another history.
-    lineage: u64,
-    /// The last revision that this watch delivered, or `u64::MAX` while it is open. A backup with a
-    /// later revision is discarded, because the next watch may follow another history.
-    watched_until: u64,
-    /// True if the backup is to replace the objects on a full volume, all of which have expired.
-    replaces_expired: bool,
-}
-
-impl PendingBaseBackup {
-    fn retry(&mut self, now: ClockReading, stage: BaseBackupStage) {
-        self.pause_ms = (self.pause_ms * 2).clamp(BASE_PAUSES_MS.0, BASE_PAUSES_MS.1);
-        self.stage = stage;
-        self.due_ms = now.mono_ms + self.pause_ms;
-    }
 }
 
 /// The state machine of an archiver.
@@ -265,8 +156,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             last_check: TimelineCheck::default(),
             awaits_check: false,
             tip_at_check_start: None,
-            check: JobTimer { due_ms: now.mono_ms + CHECK_INTERVAL_MS, is_running: false },
-            prune: JobTimer { due_ms: now.mono_ms + RETRY_PAUSE_MS, is_running: false },
+            check: JobTimer::due_at(now.mono_ms + CHECK_INTERVAL_MS),
+            prune: JobTimer::due_at(now.mono_ms + RETRY_PAUSE_MS),
             merge: JobTimer::default(),
             merge_from: ArchivePosition::default(),
         };
@@ -373,24 +264,15 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     pub fn on_job_result(&mut self, now: ClockReading, job_result: BucketJobResult) {
         match job_result {
             BucketJobResult::Stored(result) => self.on_store_result(now, result),
-            BucketJobResult::Uploaded(result) => match (result, self.next_base.stage) {
-                (Ok(_), _) if self.next_base.replaces_expired => {
-                    self.actions.push_back(ArchiverAction::Report(ArchiverNotice::Replaced));
-                    self.end(ArchiverEndReason::Compacted(self.status().stored_revision));
-                }
-                (Ok(_), _) => {
-                    self.next_base.stage = BaseBackupStage::Uploaded;
-                    self.check.due_ms = 0;
-                }
-                (Err(error), BaseBackupStage::Uploading(base))
-                    if !error.is_full() && !self.next_base.replaces_expired =>
-                {
-                    self.next_base.retry(now, BaseBackupStage::Downloaded(base));
-                }
-                // Start over with a new download, because a later backup may be small enough to
-                // fit.
-                (Err(_), _) => self.next_base.retry(now, BaseBackupStage::Idle),
-            },
+            BucketJobResult::Uploaded(Ok(_)) if self.next_base.replaces_expired => {
+                self.actions.push_back(ArchiverAction::Report(ArchiverNotice::Replaced));
+                self.end(ArchiverEndReason::Compacted(self.status().stored_revision));
+            }
+            BucketJobResult::Uploaded(Ok(_)) => {
+                self.next_base.stage = BaseBackupStage::Uploaded;
+                self.check.due_ms = 0;
+            }
+            BucketJobResult::Uploaded(Err(error)) => self.next_base.on_upload_failed(now, &error),
             BucketJobResult::TimelineCheck(result) => {
                 self.awaits_check = result.is_err();
                 self.check
@@ -473,12 +355,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             self.builder.probe_due_ms = 0;
         }
 
-        match (self.next_base.stage, checked.current_base) {
-            (BaseBackupStage::Checking, Some(_)) => self.next_base = PendingBaseBackup::default(),
-            (BaseBackupStage::Checking, None) => self.next_base.retry(now, BaseBackupStage::Idle),
-            _ => {}
-        }
-
+        self.next_base.on_check(now, checked.current_base);
         self.last_check = checked;
         if is_truncated {
             self.end(ArchiverEndReason::Reopen);
@@ -636,10 +513,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
 
         match next.stage {
             BaseBackupStage::Idle if is_watching && (is_ready || is_full_and_expired) => {
-                next.stage = BaseBackupStage::Downloading;
-                next.replaces_expired = is_full_and_expired;
-                next.lineage = self.builder.lineage;
-                next.watched_until = u64::MAX;
+                next.begin_download(self.builder.lineage, is_full_and_expired);
                 self.actions.push_back(ArchiverAction::Download);
             }
             // A download needs an open watch, which the full spool prevents. Restart with an empty
