@@ -5,17 +5,19 @@
 //!   mokv etcd                runs a server with etcd's flags        etcd.rs
 //!   mokv doctor              checks whether a server can start      doctor.rs
 //!   mokv dev                 runs a local cluster                   dev/
-//!   mokv get|set|...         makes one call to a cluster            kv.rs, members.rs
+//!   mokv get|set|delete      reads or writes keys                   kv.rs
+//!   mokv txn                 runs a transaction                     txn.rs
 //!   mokv incr|edit           changes a value in place               incr.rs, edit.rs
-//!   mokv list|export|import  reads or writes many keys              list.rs, export/mod.rs
+//!   mokv list|export|import  reads or writes many keys              list.rs, export/
 //!   mokv push|pull           syncs keys with files                  files/
-//!   mokv history             prints the versions of a key           history.rs, history_source.rs
+//!   mokv history             prints the versions of a key           history.rs
 //!   mokv undo                reverts unwanted writes                undo/
-//!   mokv watch|lease|ttl     watches keys, or manages their expiry  watch/mod.rs, lease.rs
+//!   mokv watch|lease|ttl     watches keys, or manages their expiry  watch/, lease.rs
 //!   mokv lock|elect          runs a command under a lock            lock.rs
 //!   mokv status              checks the health of a cluster         status.rs
+//!   mokv servers|leave|...   lists or changes the members           members.rs
 //!   mokv top|du              shows what causes load or uses memory  top.rs, du.rs
-//!   mokv snapshot            saves and restores backups             snapshot/mod.rs
+//!   mokv snapshot            saves and restores backups             snapshot/
 //!   mokv archive             writes and reads a continuous archive  archive.rs
 //!   mokv mirror              replicates keys from another cluster   mirror/
 //!   mokv migrate             prepares etcd for in-place migration   migrate/
@@ -28,13 +30,30 @@
 //!   mokv check               tests each endpoint with a write       check.rs
 //!   mokv bench               benchmarks a cluster                   bench/
 //!   mokv seccomp-profile     prints a profile for containers        seccomp.rs
-//!   mokv pre-stop            is the preStop hook of a pod           pre_stop.rs, kubernetes.rs
+//!   mokv pre-stop            is the preStop hook of a pod           pre_stop.rs
 //! ```
 //!
-//! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for
-//! the options of a client, `input/` for parsing user input, `quoting.rs` for quoting that input in
-//! messages, `archive/` for archives, `https.rs` for HTTP clients, and `process/` for signals and
-//! child processes.
+//! These files are in `commands/`. The code that they share is next to that folder:
+//!
+//! ```text
+//!   config/             resolves the settings of a server
+//!   client/             connects to a cluster with the options of a client
+//!   input/              parses arguments, environment variables and stdin
+//!   output.rs           prints results and progress bars
+//!   quoting.rs          quotes user input in messages
+//!   bulk/               writes many keys in concurrent transactions
+//!   leases.rs           looks up the remaining time of leases
+//!   file/               replaces large output files atomically
+//!   compression.rs      recognizes compressed input files, and decompresses gzip
+//!   backup_input.rs     opens and verifies the backup that a command reads
+//!   history_source.rs   opens the cluster, backup or archive that has old versions of keys
+//!   archive/            reads and writes archives in buckets and directories
+//!   https.rs            builds HTTPS clients
+//!   kubernetes.rs       reads the StatefulSet of this pod
+//!   process/            handles signals, and supervises child processes
+//! ```
+//!
+//! `help.rs` groups the commands in `--help`, and `manual.rs` generates the reference tables.
 //!
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
@@ -53,6 +72,7 @@ pub(super) mod history_source;
 mod https;
 mod input;
 pub(super) mod kubernetes;
+mod leases;
 #[cfg(test)]
 mod manual;
 mod output;

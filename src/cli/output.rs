@@ -8,8 +8,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
-use mokv_client::Item;
+use mokv_client::{Item, KeyValue};
 use serde::Serialize;
+use serde_json::json;
 
 use super::exit::CliError;
 use crate::backup::ProgressFn;
@@ -142,6 +143,17 @@ pub(crate) fn progress() -> impl ProgressFn {
     }
 }
 
+/// Returns a progress bar that counts keys. It is drawn on stderr, and only if that is a terminal.
+pub(crate) fn key_progress_bar(total: Option<u64>) -> ProgressBar {
+    let (bar, template) = match total {
+        Some(total) => {
+            (ProgressBar::new(total), "{bar:40} {human_pos} of {human_len} keys, {eta} left")
+        }
+        None => (ProgressBar::no_length(), "{human_pos} keys"),
+    };
+    bar.with_style(ProgressStyle::with_template(template).expect("the template is valid"))
+}
+
 /// A key and its value in JSON.
 #[derive(Serialize)]
 pub(crate) struct KeyValueJson<'a> {
@@ -165,6 +177,45 @@ pub(crate) fn print_json_pair(
     let (value, encoding) = json_value(&item.value);
     let Item { key, revision, .. } = item;
     printer.json(&KeyValueJson { key, value: &value, encoding, revision: *revision })
+}
+
+/// Returns a key and its value as a JSON object, with the same field names as a line of
+/// `mokv export`.
+pub(crate) fn json_pair(pair: &KeyValue) -> serde_json::Value {
+    let (key, key_encoding) = json_value(&pair.key);
+    let (value, encoding) = json_value(&pair.value);
+    let mut object =
+        json!({"key": key, "value": value, "encoding": encoding, "revision": pair.mod_revision});
+    if key_encoding != "utf8" {
+        object["key_encoding"] = key_encoding.into();
+    }
+    object
+}
+
+/// An acknowledged write in JSON.
+#[derive(Serialize)]
+struct WriteAck<'a> {
+    key: &'a str,
+    revision: u64,
+}
+
+/// Acknowledges each write in `written`, given as its key and its revision.
+pub(crate) fn print_written(
+    printer: &mut OutputPrinter<impl Write>,
+    format: Option<OutputFormat>,
+    written: &[(String, u64)],
+) -> Result<(), CliError> {
+    let mut written = written.iter();
+    match format.unwrap_or(OutputFormat::Plain) {
+        OutputFormat::Plain => written.try_for_each(|_| printer.line(format_args!("OK"))),
+        OutputFormat::Table => {
+            let rows = written
+                .map(|(key, revision)| [escape(key.as_bytes()).into_owned(), revision.to_string()]);
+            printer.table(&["KEY", "REVISION"], rows)
+        }
+        OutputFormat::Json => written
+            .try_for_each(|(key, revision)| printer.json(&WriteAck { key, revision: *revision })),
+    }
 }
 
 /// Returns the output of `print`, for tests.
@@ -208,6 +259,20 @@ mod tests {
         assert_eq!(
             printed(|p| print_json_pair(p, &item(b"\xff"))),
             "{\"key\":\"a\\tkey\",\"value\":\"/w==\",\"encoding\":\"base64\",\"revision\":7}\n"
+        );
+    }
+
+    #[test]
+    fn a_write_is_acknowledged_in_each_format() {
+        let written = [("k".to_owned(), 7), ("l".to_owned(), 8)];
+        assert_eq!(printed(|p| print_written(p, None, &written)), "OK\nOK\n");
+        assert_eq!(
+            printed(|p| print_written(p, Some(OutputFormat::Table), &written)),
+            "KEY   REVISION\nk     7\nl     8\n"
+        );
+        assert_eq!(
+            printed(|p| print_written(p, Some(OutputFormat::Json), &written)),
+            "{\"key\":\"k\",\"revision\":7}\n{\"key\":\"l\",\"revision\":8}\n"
         );
     }
 

@@ -14,7 +14,6 @@ use clap::Subcommand;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::watch::json_pair;
 use crate::backup::archive::{
     ArchiveError, ArchiveReader, ArchiveVerifyReport, ArchivedRevision, ExpiredTimeline, KeyValue,
     PruneInitiator, PruneOptions, PruneOutcome, RestorePoint, SegmentSlice, TimedRevision,
@@ -24,7 +23,7 @@ use crate::cli::archive::run::{self, RunArgs};
 use crate::cli::archive::{ArchiveHandle, LocalHost, for_client, messages};
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::input::point_in_time::{self, format_local_time, rfc_3339};
-use crate::cli::output::{OutputFormat, OutputPrinter, escape, print_with};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape, json_pair, print_with};
 use crate::cli::quoting::quote;
 use crate::duration;
 

@@ -11,12 +11,11 @@ use std::process::Command;
 use mokv_client::{Client, RangeRequest};
 use tempfile::TempDir;
 
-use super::kv::print_written;
 use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, CliExitCode, failed, note, usage};
 use crate::cli::file::{in_temporary_directory, with_path};
-use crate::cli::output::print_with;
+use crate::cli::output::{print_with, print_written};
 use crate::cli::process::job::{ChildJob, ProcessGroupMode};
 use crate::cli::process::signals::{KEYBOARD_SIGNALS, SignalReceiver};
 use crate::cli::quoting::{display_name, quote};

@@ -10,7 +10,6 @@ use std::ops::RangeInclusive;
 use mokv_client::{Client, KeyValue, Past, RangeRequest, WatchCreateRequest};
 use serde_json::Value;
 
-use super::watch::json_pair;
 use crate::backup::archive::ArchivedRevision;
 use crate::cli::archive::{ArchiveListing, for_client};
 use crate::cli::client::ClientArgs;
@@ -19,7 +18,7 @@ use crate::cli::history_source::{
     ArchiveHistoryItem, HistorySource, HistorySourceArgs, for_each_archived,
 };
 use crate::cli::input::point_in_time::{format_local_time, rfc_3339};
-use crate::cli::output::{OutputPrinter, escape};
+use crate::cli::output::{OutputPrinter, escape, json_pair};
 use crate::cli::quoting::quote;
 
 /// The revision of an empty store. No key was written at it: the first write has revision 2.

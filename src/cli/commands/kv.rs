@@ -1,21 +1,21 @@
 //! The commands `mokv get`, `set` and `delete`.
 
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use mokv_client::{
     Client, DeleteRangeRequest, Error, Item, Keys, MAX_VALUE_BYTES, RangeRequest, TxnRequest, Value,
 };
-use serde::Serialize;
 
-use super::{lease, list};
+use super::list;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, usage};
-use crate::cli::input::values;
+use crate::cli::input::{read_stdin, values};
+use crate::cli::leases::{hex_id, lease_error};
 use crate::cli::output::{
     OutputFormat, OutputPrinter, PAIR_HEADER, escape, for_terminal, pair_row, print_json_pair,
-    print_with,
+    print_with, print_written,
 };
 use crate::cli::quoting::{SuggestedCommand, display_name};
 
@@ -113,13 +113,6 @@ pub(crate) struct DeleteArgs {
     client: ClientArgs,
 }
 
-/// An acknowledged write in JSON.
-#[derive(Serialize)]
-struct WriteAck<'a> {
-    key: &'a str,
-    revision: u64,
-}
-
 pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
     args.client.fill_from_etcd_env_if_no_local_server();
     if args.prefix {
@@ -202,7 +195,7 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
             let _ = client.revoke(lease).await;
         }
 
-        let written = written.map_err(lease::lease_error(lease))?;
+        let written = written.map_err(lease_error(lease))?;
         let revision =
             written.ok_or_else(|| revision_mismatch_error(&key, args.if_revision.unwrap_or(0)))?;
         print_with(|out| print_written(out, format, &[(key, revision)]))
@@ -233,7 +226,7 @@ impl SetArgs {
         set = set.number_if("if-revision", self.if_revision);
         set = set.number_if("ttl", self.ttl.map(|ttl| ttl.as_secs()));
         if let Some(id) = self.lease {
-            set = set.option("lease", lease::hex_id(id));
+            set = set.option("lease", hex_id(id));
         }
         set
     }
@@ -331,62 +324,12 @@ fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String
     Some(note)
 }
 
-/// Reads all of stdin, and fails if it has more than `max_bytes`. `what` names the input in
-/// messages.
-pub(super) fn read_stdin(what: &str, max_bytes: usize) -> Result<Vec<u8>, CliError> {
-    let stdin = io::stdin();
-    if stdin.is_terminal() {
-        note!("reading the {what} from the terminal; Ctrl-D ends it");
-    }
-    let mut bytes = Vec::new();
-    stdin.lock().take(max_bytes as u64 + 1).read_to_end(&mut bytes).map_err(CliError::stdin)?;
-    if bytes.len() > max_bytes {
-        return Err(failed!("the {what} is longer than {max_bytes} bytes"));
-    }
-    Ok(bytes)
-}
-
 fn item_of(key: String, stored: Value) -> Item {
     Item { key, value: stored.value, revision: stored.revision }
 }
 
-pub(super) fn print_written(
-    printer: &mut OutputPrinter<impl Write>,
-    format: Option<OutputFormat>,
-    written: &[(String, u64)],
-) -> Result<(), CliError> {
-    let mut written = written.iter();
-    match format.unwrap_or(OutputFormat::Plain) {
-        OutputFormat::Plain => written.try_for_each(|_| printer.line(format_args!("OK"))),
-        OutputFormat::Table => {
-            let rows = written
-                .map(|(key, revision)| [escape(key.as_bytes()).into_owned(), revision.to_string()]);
-            printer.table(&["KEY", "REVISION"], rows)
-        }
-        OutputFormat::Json => written
-            .try_for_each(|(key, revision)| printer.json(&WriteAck { key, revision: *revision })),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cli::output::printed;
-
-    #[test]
-    fn a_write_is_acknowledged_in_each_format() {
-        let written = [("k".to_owned(), 7), ("l".to_owned(), 8)];
-        assert_eq!(printed(|p| print_written(p, None, &written)), "OK\nOK\n");
-        assert_eq!(
-            printed(|p| print_written(p, Some(OutputFormat::Table), &written)),
-            "KEY   REVISION\nk     7\nl     8\n"
-        );
-        assert_eq!(
-            printed(|p| print_written(p, Some(OutputFormat::Json), &written)),
-            "{\"key\":\"k\",\"revision\":7}\n{\"key\":\"l\",\"revision\":8}\n"
-        );
-    }
-
     #[test]
     fn the_client_and_the_server_agree_on_the_longest_value() {
         assert_eq!(mokv_client::MAX_VALUE_BYTES, mokv::types::MAX_VALUE_BYTES);

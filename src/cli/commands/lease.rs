@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, print_stderr};
 use crate::cli::input::values;
+use crate::cli::leases::{hex_id, lease_error};
 use crate::cli::output::{OutputFormat, OutputPrinter, escape};
 
 /// How many times `mokv ttl` reads a key whose lease disappears between reading the key and looking
@@ -256,16 +257,6 @@ async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveRe
         }
     }
     Err(Error::NotFound)
-}
-
-/// Returns an error mapper for a call about the lease `id`, which reports `NotFound` as a missing
-/// lease.
-pub(super) fn lease_error(id: i64) -> impl Fn(Error) -> CliError {
-    move |error| if error == Error::NotFound { CliError::NoLease(id) } else { error.into() }
-}
-
-pub(super) fn hex_id(id: i64) -> String {
-    format!("{id:016x}")
 }
 
 fn print_lease(args: &ClientArgs, plain: &str, lease: Lease) -> Result<(), CliError> {

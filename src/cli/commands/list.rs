@@ -3,10 +3,10 @@
 use mokv_client::{Client, KeyValue, Keys, RangeRequest};
 use serde_json::json;
 
-use super::export::LeaseTtlCache;
 use super::export::format::ExportLine;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note};
+use crate::cli::leases::LeaseTtlCache;
 use crate::cli::output::{OutputFormat, OutputPrinter, PAIR_HEADER, escape, json_value};
 
 /// The most rows of a table. All rows are held in memory to align the columns.

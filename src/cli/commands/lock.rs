@@ -17,12 +17,11 @@ use mokv_client::mvccpb::KeyValue;
 use mokv_client::{Candidate, Client, Error, Keys, RangeRequest};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::watch;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
 use crate::cli::input::values;
-use crate::cli::output::{OutputPrinter, escape};
+use crate::cli::output::{OutputPrinter, escape, json_pair};
 use crate::cli::process::job::{self, ChildJob, ProcessGroupMode, cannot_run};
 use crate::cli::process::signals::{SignalReceiver, signal_exit_code};
 use crate::cli::quoting::{SuggestedCommand, display_name, quote};
@@ -317,7 +316,7 @@ fn report_lost(candidate: &Candidate) -> i32 {
 fn print(leader: Option<KeyValue>, is_json: bool) -> Result<(), CliError> {
     let mut printer = OutputPrinter::stdout();
     match leader.map(|kv| KeyValue { mod_revision: kv.create_revision, ..kv }) {
-        leader if is_json => printer.json(&leader.as_ref().map(watch::json_pair))?,
+        leader if is_json => printer.json(&leader.as_ref().map(json_pair))?,
         Some(KeyValue { key, value, create_revision, .. }) => {
             printer.line(format_args!("{}\t{create_revision}\t{}", escape(&key), escape(&value)))?
         }

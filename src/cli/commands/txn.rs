@@ -8,13 +8,11 @@ use mokv_client::etcdserverpb::response_op::Response;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
 use mokv_client::{Compare, DeleteRangeRequest, Keys, PutRequest, RangeRequest, TxnRequest};
 
-use super::kv::read_stdin;
-use super::watch::json_pair;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, usage};
-use crate::cli::input::typography;
 use crate::cli::input::words::{split, unquote};
-use crate::cli::output::{OutputFormat, OutputPrinter, escape};
+use crate::cli::input::{read_stdin, typography};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape, json_pair};
 use crate::cli::quoting::quote;
 
 /// The limit of the input. It exceeds the text of any transaction that a server accepts.

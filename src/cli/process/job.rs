@@ -42,7 +42,7 @@ use super::signals::{
     KeyboardSignalTracker, SignalReceiver, TERMINATION_SIGNALS, signal_exit_code,
 };
 use super::tree::{self, ProcessEntry};
-use crate::cli::exit::{CliError, note, warning};
+use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::input::environment::LOCK_JOB_ENV;
 use crate::cli::quoting::quote;
 
@@ -394,6 +394,17 @@ fn reap_child() -> Option<(Pid, WaitStatus)> {
 fn exit_code(status: WaitStatus) -> i32 {
     let code = status.exit_status().or(status.terminating_signal().map(signal_exit_code));
     code.expect("the child has ended")
+}
+
+/// Rejects an empty command after `--`, as an unset variable in `-- $COMMAND` produces. The
+/// invocation would otherwise run nothing, and succeed.
+pub(crate) fn check_command(command: &[OsString]) -> Result<(), CliError> {
+    if is_missing(command) {
+        return Err(usage!(
+            "the command after the two dashes is empty; name one, or remove the dashes"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether a command was intended but is empty, as from `-- $COMMAND` or `-- "$COMMAND"`

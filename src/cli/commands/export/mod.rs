@@ -14,7 +14,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use mokv_client::{Client, KeyValue, Keys, RangeRequest};
 
 use crate::backup::BackupKeyPager;
@@ -26,10 +26,10 @@ use crate::cli::history_source::{
     HistorySource, OpenedBackup, PointInTimeSourceArgs, max_held_bytes, revision_of,
 };
 use crate::cli::input::point_in_time::{self, RestorePoint};
-use crate::cli::output::{self, write_json};
-use format::{ExportLine, LeaseExpiry};
+use crate::cli::leases::{LeaseExpiry, LeaseTtlCache};
+use crate::cli::output::{self, key_progress_bar, write_json};
+use format::ExportLine;
 pub(crate) use import::{ImportArgs, import};
-pub(super) use leases::{LeaseTtlCache, seconds_left};
 use old_file::{ExportOrigin, ExportedKeyHashes};
 
 const EXPORT_HELP: &str = "\
@@ -235,15 +235,4 @@ fn read_backup(
         }
     }
     Ok(())
-}
-
-/// Returns a progress bar that counts keys. It is drawn on stderr, and only if that is a terminal.
-pub(super) fn key_progress_bar(total: Option<u64>) -> ProgressBar {
-    let (bar, template) = match total {
-        Some(total) => {
-            (ProgressBar::new(total), "{bar:40} {human_pos} of {human_len} keys, {eta} left")
-        }
-        None => (ProgressBar::no_length(), "{human_pos} keys"),
-    };
-    bar.with_style(ProgressStyle::with_template(template).expect("the template is valid"))
 }

@@ -30,7 +30,6 @@ use super::paths::{DirPrefix, FileMap, MAX_ATTEMPTS, check_path, is_folder};
 use super::record::{PullOrigin, PullRecord};
 use super::target::{self, PullDirectory};
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::watch::check_command;
 use crate::cli::exit::{CliError, CliExitCode, failed, note, print_with_advice, usage, warning};
 use crate::cli::file::{absolute, with_path};
 use crate::cli::output::{OutputFormat, print_with};
@@ -225,7 +224,7 @@ impl RetrySchedule {
 
 pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
     args.client.streams_json()?;
-    check_command(&args.command)?;
+    job::check_command(&args.command)?;
     args.client.run(|client| async move {
         let target = PullDirectory::open(&args.dir, args.mode)?;
         let last = target.read_record().filter(|_| !args.force);

@@ -18,12 +18,11 @@ use mokv_client::{Client, Event, KeyValue, Keys, Past, WatchCreateRequest};
 use serde_json::json;
 use tracing::Level;
 
-use super::watch::json_pair;
 use crate::backup::undo::{PriorVersion, UndoAction, UndoRange, UndoStep};
 use crate::cli::bulk::request_window::CallLimiter;
 use crate::cli::exit::{CliError, failed, note, print_with_advice};
 use crate::cli::input::confirm;
-use crate::cli::output::{OutputFormat, OutputPrinter, escape};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape, json_pair};
 use crate::cli::quoting::{SuggestedCommand, quote};
 pub(crate) use args::UndoArgs;
 pub(super) use args::with_range_flags;

@@ -12,12 +12,12 @@ use super::args::UndoArgs;
 use crate::backup::archive::ResolvedPoint;
 use crate::backup::undo::{self, UndoRange, UndoScan, UndoTooLarge};
 use crate::cli::archive::{ArchiveHandle, ArchiveListing, for_client};
-use crate::cli::commands::export::key_progress_bar;
 use crate::cli::exit::{CliError, failed, warning};
 use crate::cli::history_source::{
     ArchiveHistoryItem, HistorySource, OpenedBackup, PointInTimeSourceArgs, for_each_archived,
     max_held_bytes, revision_of,
 };
+use crate::cli::output::key_progress_bar;
 
 impl From<UndoTooLarge> for CliError {
     fn from(error: UndoTooLarge) -> CliError {

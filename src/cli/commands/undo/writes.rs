@@ -23,8 +23,9 @@ use crate::cli::bulk::request_window::{BatchError, BatchedWrite, CallLimiter, wr
 use crate::cli::bulk::txn_limits::{
     MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since,
 };
-use crate::cli::commands::export::{key_progress_bar, seconds_left};
 use crate::cli::exit::{CliError, failed};
+use crate::cli::leases::seconds_left;
+use crate::cli::output::key_progress_bar;
 use crate::server::MAX_TXN_BYTES;
 
 /// The maximum number of attempts at a single transaction. An attempt fails if another client

@@ -27,7 +27,7 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::input::environment::WATCH_ENVS;
 use crate::cli::input::values;
-use crate::cli::output::{OutputPrinter, escape, json_value, print_with};
+use crate::cli::output::{OutputPrinter, escape, json_pair, json_value, print_with};
 use crate::cli::process::job::{self, ChildJob, ProcessGroupMode};
 use crate::cli::process::signals::SignalReceiver;
 use crate::cli::quoting::quote;
@@ -137,22 +137,11 @@ fn is_program(word: &str) -> bool {
     word.contains('/') && std::fs::metadata(word).is_ok_and(is_executable)
 }
 
-/// Rejects an empty command after `--`, as an unset variable in `-- $COMMAND` produces. The
-/// invocation would otherwise run nothing, and succeed.
-pub(super) fn check_command(command: &[OsString]) -> Result<(), CliError> {
-    if job::is_missing(command) {
-        return Err(usage!(
-            "the command after the two dashes is empty; name one, or remove the dashes"
-        ));
-    }
-    Ok(())
-}
-
 pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     let key = args.take_key()?;
     let keys = args.keys(&key)?;
     if key != "--" {
-        check_command(&args.command)?;
+        job::check_command(&args.command)?;
     }
 
     // Fall back to etcd's environment variables only if there is no command. A command inherits the
@@ -326,17 +315,4 @@ fn print(
     let tab = if with_previous { "\t" } else { "" };
     let old = escape(&event.prev_kv.as_ref().unwrap_or(&empty).value);
     printer.line(format_args!("{revision}\t{kind}\t{key}\t{value}{tab}{old}"))
-}
-
-/// Returns a key and its value as a JSON object, with the same field names as a line of
-/// `mokv export`.
-pub(super) fn json_pair(pair: &KeyValue) -> serde_json::Value {
-    let (key, key_encoding) = json_value(&pair.key);
-    let (value, encoding) = json_value(&pair.value);
-    let mut object =
-        json!({"key": key, "value": value, "encoding": encoding, "revision": pair.mod_revision});
-    if key_encoding != "utf8" {
-        object["key_encoding"] = key_encoding.into();
-    }
-    object
 }

@@ -25,8 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::bulk::request_window::BatchedWrite;
 use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
-use crate::cli::commands::lease;
 use crate::cli::input::values;
+use crate::cli::leases::{LeaseExpiry, hex_id};
 use crate::cli::quoting::{display_name, quote};
 use crate::server::MAX_KEY_BYTES;
 use consul::ConsulParser;
@@ -46,15 +46,6 @@ pub struct ImportEntry {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
     pub(super) expiry: Option<LeaseExpiry>,
-}
-
-/// The lease of an exported key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli::commands) struct LeaseExpiry {
-    /// The lease id in the cluster that was exported. Keys with the same id must expire together.
-    pub(super) lease: i64,
-    /// The time that the lease had left, or 0 if it had ended.
-    pub(super) seconds: u64,
 }
 
 /// One line of an export. Unknown fields are rejected: etcdctl's JSON also has `key` and `value`,
@@ -128,7 +119,7 @@ impl ExportLine<i64> {
             value,
             encoding: Some(encoding),
             revision: Some(pair.mod_revision),
-            lease: (pair.lease != 0).then(|| lease::hex_id(pair.lease)),
+            lease: (pair.lease != 0).then(|| hex_id(pair.lease)),
             ttl: expiry.map(|lease_expiry| lease_expiry.seconds),
         }
     }

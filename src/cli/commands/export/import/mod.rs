@@ -19,7 +19,6 @@ use rustix::fs::{FileType, fstat};
 use tokio::sync::{mpsc, watch};
 
 use super::format::{ImportEntry, ImportReader};
-use super::key_progress_bar;
 use super::leases::ImportedLeases;
 use super::old_file::is_backup;
 use crate::cli::bulk::request_window::{BatchStopwatch, BatchedWrite, batches, write_batches};
@@ -28,7 +27,7 @@ use crate::cli::client::ClientArgs;
 use crate::cli::compression;
 use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::with_path;
-use crate::cli::output::{OutputFormat, print_rows};
+use crate::cli::output::{OutputFormat, key_progress_bar, print_rows};
 use crate::cli::quoting::{SuggestedCommand, display_name};
 use existing::ValueComparer;
 
