@@ -8,7 +8,10 @@ use std::sync::LazyLock;
 
 use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
-use mokv::backup::{BackupLabel, EtcdLog, Kind, StoredCluster, Target, VerifiedBackup, load};
+use mokv::backup::{
+    BackupFormat, BackupLabel, EtcdHashCheck, EtcdLog, RestoreTarget, StoredCluster,
+    VerifiedBackup, load,
+};
 
 /// The snapshot without its trailing SHA-256, whose verification would only slow the fuzzer down.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -31,13 +34,15 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     file.truncate(file.len().saturating_sub(snapshot_start_bytes.into()));
     _ = StoredCluster::read(Cursor::new(&file));
     _ = BackupLabel::read(Cursor::new(&file)).and_then(|it| it.is_continued_by(Cursor::new(&file)));
-    let Ok(backup) = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else {
+    let Ok(backup) =
+        VerifiedBackup::open(Cursor::new(file), EtcdHashCheck::WarnOnly, 1 << 20, &|_, _, _| {})
+    else {
         return;
     };
     let Some(keys) = backup.summary.etcd.as_ref().map(|it| it.keys) else { return };
     // Choose a memory limit that leaves space for only some of the history.
     let memory_bytes = (24 << 10) + usize::from(snapshot_start_bytes);
-    let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
+    let target = RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
     let Ok((_, parts)) = backup.restore(&target, |_, _, _| {}) else { return };
     let store = load(parts).expect("the first pass has accepted the file");
     assert_eq!(store.len() as u64, keys);

@@ -6,7 +6,7 @@ use std::io::{Read, Seek};
 
 use super::error::BackupError;
 use super::limits::hash;
-use super::source::{BackupFormat, PartReader, ProgressFn};
+use super::source::{BackupFormat, EtcdHashCheck, PartReader, ProgressFn};
 use super::verified::kind_of;
 use super::{etcd, native};
 use crate::storage::SnapshotPart;
@@ -26,9 +26,15 @@ pub fn count_unleased_keys(
 ) -> Result<u64, BackupError> {
     match kind_of(&mut file) {
         BackupFormat::Mokv => count(native::NativeBackupReader::open(file)?),
-        BackupFormat::Etcd => {
-            count(etcd::EtcdSnapshotReader::open(file, true, max_memory_bytes, progress)?.0)
-        }
+        BackupFormat::Etcd => count(
+            etcd::EtcdSnapshotReader::open(
+                file,
+                EtcdHashCheck::WarnOnly,
+                max_memory_bytes,
+                progress,
+            )?
+            .0,
+        ),
     }
 }
 

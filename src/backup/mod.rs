@@ -45,7 +45,9 @@ pub use pages::{BackupKeyPage, BackupKeyPager};
 pub use plan::{RestorePlan, RestoreTarget, recommended_memory_bytes};
 pub use replay::EventSource;
 pub use select::{SnapshotParts, load};
-pub use source::{BackupFormat, BackupInspection, BackupSummary, EtcdContents, ProgressFn};
+pub use source::{
+    BackupFormat, BackupInspection, BackupSummary, EtcdContents, EtcdHashCheck, ProgressFn,
+};
 pub use verified::{VerifiedBackup, inspect, kind_of};
 pub(crate) use writer::{BackupEncoder, BackupWriter};
 pub use writer::{save, write};

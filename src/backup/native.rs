@@ -23,6 +23,15 @@ pub(crate) struct NativeBackupDecoder {
     snapshot: SnapshotDecoder,
 }
 
+/// The bytes that follow the last block of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BackupTrailer {
+    /// The SHA-256 of all blocks, which must match.
+    Sha256,
+    /// The file ends with its last block.
+    Absent,
+}
+
 impl Default for NativeBackupDecoder {
     fn default() -> NativeBackupDecoder {
         let digest = Context::new(&SHA256);
@@ -49,10 +58,13 @@ impl NativeBackupDecoder {
     }
 
     /// Checks the end of the backup. Returns a summary, and a hash of the contents.
-    pub(crate) fn finish(self, has_digest: bool) -> Result<(BackupSummary, u64), BackupError> {
+    pub(crate) fn finish(
+        self,
+        trailer: BackupTrailer,
+    ) -> Result<(BackupSummary, u64), BackupError> {
         let SnapshotSummary { cluster, meta, items: versions } = self.snapshot.finish()?;
         let digest = self.digest.finish();
-        if has_digest && digest.as_ref() != self.rest {
+        if trailer == BackupTrailer::Sha256 && digest.as_ref() != self.rest {
             return Err(BackupError::HashMismatch);
         }
         let revision = meta.revision.0;
@@ -126,7 +138,8 @@ impl<R: Read + Seek> NativeBackupReader<R> {
     }
 
     fn finish(&mut self) -> Result<(BackupSummary, u64), BackupError> {
-        std::mem::take(&mut self.decoder).finish(self.has_digest())
+        let trailer = if self.has_digest() { BackupTrailer::Sha256 } else { BackupTrailer::Absent };
+        std::mem::take(&mut self.decoder).finish(trailer)
     }
 
     fn has_digest(&self) -> bool {

@@ -28,6 +28,16 @@ pub enum BackupFormat {
     Etcd,
 }
 
+/// The treatment of an etcd file whose SHA-256 is missing or wrong. It does not apply to mökv's
+/// format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EtcdHashCheck {
+    /// The file is rejected.
+    Require,
+    /// The file is accepted with a warning.
+    WarnOnly,
+}
+
 /// A backup that can be read as a sequence of snapshot parts, in several passes.
 pub(super) trait PartReader {
     /// Begins a new pass, whose first part is the header.

@@ -57,7 +57,7 @@ fn bytes_of(parts: SnapshotParts, kind: BackupFormat) -> Cursor<Vec<u8>> {
 }
 
 fn open(file: Cursor<Vec<u8>>) -> VerifiedBackup {
-    VerifiedBackup::open(file, false, usize::MAX, &quiet).expect("it is intact")
+    VerifiedBackup::open(file, EtcdHashCheck::Require, usize::MAX, &quiet).expect("it is intact")
 }
 
 fn replay(base: VerifiedBackup, log: &[KeyValue], ttls: &[(i64, u64)]) -> VerifiedBackup {

@@ -193,7 +193,8 @@ impl UndoScan {
     /// Returns the leases of the versions that may be written back. The caller checks which of them
     /// have ended, for [`plan`](Self::plan).
     pub fn leases(&self) -> BTreeSet<i64> {
-        let changed = self.keys.values().filter(|key| !key.is_as_before(false));
+        let ended_leases = BTreeSet::new();
+        let changed = self.keys.values().filter(|key| !key.is_as_before(&ended_leases));
         changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
     }
 
@@ -201,9 +202,7 @@ impl UndoScan {
     /// no longer exist.
     pub fn plan(self, ended_leases: &BTreeSet<i64>, policy: UndoPolicy) -> Vec<UndoStep> {
         let step = |(name, key): (Bytes, UndoKeyState)| {
-            if key.is_as_before(
-                key.before.as_ref().is_some_and(|prior| ended_leases.contains(&prior.lease)),
-            ) {
+            if key.is_as_before(ended_leases) {
                 return None;
             }
 
@@ -255,11 +254,12 @@ impl UndoScan {
 
 impl UndoKeyState {
     /// Returns true if the key equals its version before the undo range. A different lease is
-    /// ignored if the old one has ended.
-    fn is_as_before(&self, has_lease_ended: bool) -> bool {
+    /// ignored if the old one is in `ended_leases`.
+    fn is_as_before(&self, ended_leases: &BTreeSet<i64>) -> bool {
         match (&self.before, self.present) {
             (Some(before), Some(current)) => {
-                current.has_old_value && (current.lease == before.lease || has_lease_ended)
+                current.has_old_value
+                    && (current.lease == before.lease || ended_leases.contains(&before.lease))
             }
             (before, present) => before.is_none() && present.is_none(),
         }

@@ -11,7 +11,8 @@ use super::replay::{BackupReplay, EventSource};
 use super::scan::{BackupScan, VersionStats};
 use super::select::{SnapshotParts, select};
 use super::source::{
-    BackupFormat, BackupInspection, BackupSummary, EtcdContents, PartReader, ProgressFn,
+    BackupFormat, BackupInspection, BackupSummary, EtcdContents, EtcdHashCheck, PartReader,
+    ProgressFn,
 };
 use super::{etcd, native};
 use crate::prng::Prng;
@@ -40,19 +41,19 @@ pub struct VerifiedBackup {
 
 impl VerifiedBackup {
     /// Reads and verifies a whole file. For a file of etcd, `max_memory_bytes` limits the memory,
-    /// and `skips_hash` makes a missing or wrong SHA-256 a mere warning.
+    /// and `hash_check` decides whether a missing or wrong SHA-256 is an error.
     ///
     /// # Errors
     /// When the file is corrupt, incomplete or not a backup, or needs more memory.
     pub fn open(
         mut file: impl Read + Seek + Send + 'static,
-        skips_hash: bool,
+        hash_check: EtcdHashCheck,
         max_memory_bytes: usize,
         progress: &impl ProgressFn,
     ) -> Result<VerifiedBackup, BackupError> {
         if kind_of(&mut file) == BackupFormat::Etcd {
             let reader =
-                etcd::EtcdSnapshotReader::open(file, skips_hash, max_memory_bytes, progress)?;
+                etcd::EtcdSnapshotReader::open(file, hash_check, max_memory_bytes, progress)?;
             return VerifiedBackup::from_etcd(reader, max_memory_bytes, progress);
         }
 

@@ -15,7 +15,7 @@ use super::file::with_path;
 use super::input::point_in_time::{self, RestorePoint};
 use super::output::progress;
 use super::quoting::display_name;
-use crate::backup::{self, BumpError, RestoreTarget, VerifiedBackup};
+use crate::backup::{self, BumpError, EtcdHashCheck, RestoreTarget, VerifiedBackup};
 use crate::server::backup as files;
 
 // The arguments that name the backup or the archive to read.
@@ -83,6 +83,8 @@ impl BackupInputArgs {
     /// first copied to a temporary file, which is returned too.
     pub(super) fn verify(&self) -> Result<(VerifiedBackup, Option<NamedTempFile>), CliError> {
         let file = &self.file;
+        let hash_check =
+            if self.skip_hash_check { EtcdHashCheck::WarnOnly } else { EtcdHashCheck::Require };
         let copy = if file.as_os_str() == "-" {
             if io::stdin().is_terminal() {
                 return Err(usage!("a backup is binary; redirect standard input, or name a file"));
@@ -92,7 +94,7 @@ impl BackupInputArgs {
             let pipe = File::open(file).map_err(|error| with_path(file, error))?;
             compression::copy_to_temp_file(file, BufReader::new(pipe))?
         } else {
-            let error = match verify(file, self.skip_hash_check) {
+            let error = match verify(file, hash_check) {
                 Ok(backup) => return Ok((backup, None)),
                 Err(error) => error,
             };
@@ -102,7 +104,7 @@ impl BackupInputArgs {
             }
         };
 
-        match verify_as(file, copy.path(), self.skip_hash_check) {
+        match verify_as(file, copy.path(), hash_check) {
             Ok(backup) => Ok((backup, Some(copy))),
             Err(error) => {
                 Err(compression::compressed_copy_error(file, copy.path()).unwrap_or(error))
@@ -112,21 +114,25 @@ impl BackupInputArgs {
 }
 
 /// Verifies the backup at `path`, and prints its warnings.
-pub(super) fn verify(path: &Path, skips_hash: bool) -> Result<VerifiedBackup, CliError> {
+pub(super) fn verify(path: &Path, hash_check: EtcdHashCheck) -> Result<VerifiedBackup, CliError> {
     if files::is_outdated(path) {
         warning!(
             "this file of etcd is outdated: it lacks all that mokv has written in its data directory; \
               `mokv snapshot save FILE --data-dir DIR` saves that"
         );
     }
-    verify_as(path, path, skips_hash)
+    verify_as(path, path, hash_check)
 }
 
 /// Verifies the file at `path`. Errors and warnings refer to it as `name`, because `path` may be a
 /// temporary copy.
-fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<VerifiedBackup, CliError> {
+fn verify_as(
+    name: &Path,
+    path: &Path,
+    hash_check: EtcdHashCheck,
+) -> Result<VerifiedBackup, CliError> {
     let backup =
-        files::verify(path, skips_hash, &progress()).map_err(|error| with_path(name, error))?;
+        files::verify(path, hash_check, &progress()).map_err(|error| with_path(name, error))?;
     for warning in &backup.warnings {
         warning!("{}: {warning}", display_name(name));
     }

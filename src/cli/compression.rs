@@ -112,7 +112,7 @@ pub(super) fn compressed_file_error(path: &Path) -> Option<CliError> {
     let has_tar = |file| TAR.matches_header(&read_header(MultiGzDecoder::new(file)));
     let format =
         if open_gzipped(path).is_some_and(has_tar) { TAR_GZ } else { detect_format(path)? };
-    Some(unpack_advice_error(path, &format, true))
+    Some(unpack_advice_error(path, &format, PackedInput::File))
 }
 
 /// Returns an error that explains how to unpack the input `name`, if its temporary copy at `copy`
@@ -123,7 +123,7 @@ pub(super) fn compressed_copy_error(name: &Path, copy: &Path) -> Option<CliError
     if is_file {
         compressed_file_error(name)
     } else {
-        Some(unpack_advice_error(name, &format, false))
+        Some(unpack_advice_error(name, &format, PackedInput::Stream))
     }
 }
 
@@ -139,7 +139,15 @@ fn detect_format(path: &Path) -> Option<CompressionFormat> {
     COMPRESSION_FORMATS.into_iter().find(|format| format.matches_header(&header))
 }
 
-fn unpack_advice_error(name: &Path, format: &CompressionFormat, is_file: bool) -> CliError {
+/// The origin of a compressed input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PackedInput {
+    File,
+    /// Standard input or a pipe, which the user must save before unpacking it.
+    Stream,
+}
+
+fn unpack_advice_error(name: &Path, format: &CompressionFormat, input: PackedInput) -> CliError {
     // Suggest a new, private directory, so that unpacking neither overwrites a file nor exposes the
     // keys to other users.
     let mut dirs = (1..).map(|number| format!("unpacked-{number}"));
@@ -148,7 +156,7 @@ fn unpack_advice_error(name: &Path, format: &CompressionFormat, is_file: bool) -
         .expect("the numbers do not end");
 
     // Use an absolute path, because tar would read a relative path with a colon as `HOST:FILE`.
-    let (first, file) = if is_file {
+    let (first, file) = if input == PackedInput::File {
         ("", shell_word(absolute(name)))
     } else {
         ("save it as FILE, ", "FILE".into())

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::Cursor;
 use std::path::Path;
 
-use mokv::backup::{BackupError, BackupFormat, RestoreTarget, VerifiedBackup};
+use mokv::backup::{BackupError, BackupFormat, EtcdHashCheck, RestoreTarget, VerifiedBackup};
 use mokv::storage::SnapshotPart;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_test_support::backup::first_watched_write;
@@ -123,7 +123,12 @@ fn a_corrupt_meta_page_gives_the_commit_of_the_other_and_a_warning() {
         let mut file = file.clone();
         file[page * PAGE_BYTES..][..PAGE_BYTES].fill(0);
         assert!(convert(&file, usize::MAX).expect("one page is enough") == intact);
-        let import = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
+        let import = VerifiedBackup::open(
+            Cursor::new(file),
+            EtcdHashCheck::WarnOnly,
+            1 << 20,
+            &|_, _, _| {},
+        );
         assert!(import.expect("it was converted").warnings.concat().contains("the last commit"));
     }
 }
@@ -277,7 +282,8 @@ fn keys_beyond_the_memory_are_rejected() {
     let error = convert(&fixture("member.db"), 10 << 10).expect_err("there are 117 keys");
     assert!(error.to_string().contains("the file is too large"), "{error}");
     let file = fixture("member.db");
-    let import = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
+    let import =
+        VerifiedBackup::open(Cursor::new(file), EtcdHashCheck::WarnOnly, 1 << 20, &|_, _, _| {});
     let mut import = import.expect("it is intact");
     let target = |memory_bytes| RestoreTarget {
         memory_bytes,
@@ -310,8 +316,12 @@ fn no_corruption_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
 }
 
 fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, BackupError> {
-    let backup =
-        VerifiedBackup::open(Cursor::new(file.to_vec()), true, max_memory_bytes, &|_, _, _| {})?;
+    let backup = VerifiedBackup::open(
+        Cursor::new(file.to_vec()),
+        EtcdHashCheck::WarnOnly,
+        max_memory_bytes,
+        &|_, _, _| {},
+    )?;
     backup.restore(&RestoreTarget::unlimited(BackupFormat::Mokv), |_, _, _| {})?.1.collect()
 }
 

@@ -77,7 +77,8 @@ impl SimRestore {
         let file = Cursor::new(self.backup.file.clone());
         let quiet = |_, _, _| {};
         let backup =
-            backup::VerifiedBackup::open(file, false, usize::MAX, &quiet).expect("it is intact");
+            backup::VerifiedBackup::open(file, backup::EtcdHashCheck::Require, usize::MAX, &quiet)
+                .expect("it is intact");
         let origin = backup.origin(&target);
         let parts = backup.restore(&target, quiet).and_then(|(_, parts)| parts.collect());
         let parts = parts.expect("a backup of mökv is never refused");

@@ -25,6 +25,14 @@ pub struct SegmentSlice {
     pub(super) leases: BTreeMap<i64, u64>,
 }
 
+/// Selects whether a reader returns the segments that an idle source leaves, which have probes but
+/// no revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IdleSegments {
+    Skip,
+    Include,
+}
+
 /// An iterator that returns each revision of a range once, segment by segment.
 ///
 /// An error carries the first revision that cannot be read. The iteration then continues with the
@@ -38,9 +46,7 @@ pub struct ArchiveLogReader {
     unfetched: VecDeque<LogObject>,
     /// The size of the objects that were not decoded yet.
     pub(super) remaining_bytes: u64,
-    /// True if the segments that an idle source leaves, with probes but no revision, are returned
-    /// too.
-    includes_idle_segments: bool,
+    idle_segments: IdleSegments,
     /// The objects that were fetched, but not split into segments yet.
     fetched: VecDeque<(LogObject, Result<Bytes, ArchiveError>)>,
     /// The segments of the current object that were not returned yet.
@@ -55,22 +61,22 @@ impl TimelineCatalog {
     /// Returns the revisions from `first` to `last`, holes included.
     #[must_use]
     pub fn log(&self, first: u64, last: u64) -> ArchiveLogReader {
-        self.read_log(first, last, false)
+        self.read_log(first, last, IdleSegments::Skip)
     }
 
     /// Returns a reader for all segments, including those that have only probes and no revision.
     pub(super) fn whole_log(&self) -> ArchiveLogReader {
         let (first, last) = self.revisions();
-        self.read_log(first, last, true)
+        self.read_log(first, last, IdleSegments::Include)
     }
 
-    fn read_log(&self, first: u64, last: u64, includes_idle_segments: bool) -> ArchiveLogReader {
+    fn read_log(&self, first: u64, last: u64, idle_segments: IdleSegments) -> ArchiveLogReader {
         // An object is wanted if it has a revision of the range. One with only probes has
         // `start == end`.
         let is_wanted = |LogObject { extent, .. }: &&LogObject| {
             let start = extent.start.revision.max(first);
             let end = extent.end.revision.min(last + 1);
-            start < end || start == end && includes_idle_segments
+            start < end || start == end && idle_segments == IdleSegments::Include
         };
 
         let unfetched = VecDeque::from_iter(self.objects.iter().filter(is_wanted).copied());
@@ -79,7 +85,7 @@ impl TimelineCatalog {
             losses: self.losses.clone(),
             remaining_bytes: unfetched.iter().map(|object| object.bytes).sum(),
             unfetched,
-            includes_idle_segments,
+            idle_segments,
             fetched: VecDeque::new(),
             segments: VecDeque::new(),
             relist_count: 0,
@@ -135,7 +141,7 @@ impl ArchiveLogReader {
                     // The short listing begins at the newest base backup. List everything if the
                     // reader still needs earlier segments.
                     let mut catalog = read(Some(RestorePoint::LATEST))?;
-                    if self.includes_idle_segments
+                    if self.idle_segments == IdleSegments::Include
                         || catalog.bases.iter().any(|base| base.revision >= self.next_revision)
                     {
                         catalog = read(None)?;
@@ -144,7 +150,7 @@ impl ArchiveLogReader {
                     let log = catalog.read_log(
                         self.next_revision,
                         self.last_revision,
-                        self.includes_idle_segments,
+                        self.idle_segments,
                     );
                     *self = ArchiveLogReader { relist_count: self.relist_count + 1, ..log };
                 }
@@ -168,8 +174,11 @@ impl Iterator for ArchiveLogReader {
 
     fn next(&mut self) -> Option<Self::Item> {
         // Segments with only probes can follow the last revision. They start at `last + 1`.
-        let last_start =
-            if self.includes_idle_segments { self.last_revision + 1 } else { self.last_revision };
+        let last_start = if self.idle_segments == IdleSegments::Include {
+            self.last_revision + 1
+        } else {
+            self.last_revision
+        };
 
         while self.next_revision <= last_start {
             let first = self.next_revision;
@@ -197,7 +206,8 @@ impl Iterator for ArchiveLogReader {
             }
 
             // Skip a segment whose revisions were all returned already, or precede the range.
-            let is_wanted = end > first || (start == first && self.includes_idle_segments);
+            let is_wanted =
+                end > first || (start == first && self.idle_segments == IdleSegments::Include);
             if !is_wanted {
                 continue;
             }

@@ -14,7 +14,7 @@ use super::prune::is_expired_timeline;
 use super::restore_point::{ResolvedPoint, RestorePoint, UnrestorablePoint, UnrestorableReason};
 use super::segment::ArchiveSegment;
 use super::times::TOLERANCE_MS;
-use crate::backup::{self, EventSource, ProgressFn, VerifiedBackup};
+use crate::backup::{self, EtcdHashCheck, EventSource, ProgressFn, VerifiedBackup};
 use crate::proto::mvccpb::KeyValue;
 
 /// The resources that reading an archive needs from the local machine.
@@ -284,7 +284,8 @@ impl TimelineCatalog {
         let progress = host.progress();
         let out = BufWriter::with_capacity(1 << 20, &mut file);
         self.timeline.read_base(base, out, |bytes| progress("downloading", bytes, base.bytes))?;
-        let backup = VerifiedBackup::open(file, false, host.memory_bytes(), &progress);
+        let backup =
+            VerifiedBackup::open(file, EtcdHashCheck::Require, host.memory_bytes(), &progress);
         let backup = backup.map_err(|error| self.base_error(base, error))?;
         match backup.summary.revision {
             revision if revision == base.revision => Ok(backup),

@@ -100,6 +100,15 @@ pub(super) struct SegmentBuilder {
     closed_count: u64,
 }
 
+/// The result of comparing a new watch with the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ComparisonOutcome {
+    /// The watch continues the history in the log.
+    Proven,
+    /// The watch may follow another history, so a new lineage begins.
+    Unproven,
+}
+
 impl SegmentBuilder {
     pub(super) fn starting_after(
         tip: Option<ArchiveSegmentHeader>,
@@ -164,7 +173,10 @@ impl SegmentBuilder {
 
         // Nothing can be compared. The history is still proven for a new timeline, and at revision
         // 1, where every history is empty.
-        self.end_comparison(self.previous.is_none() || !has_hole && self.last_revision <= 1)?;
+        let is_proven = self.previous.is_none() || !has_hole && self.last_revision <= 1;
+        let outcome =
+            if is_proven { ComparisonOutcome::Proven } else { ComparisonOutcome::Unproven };
+        self.end_comparison(outcome)?;
 
         // A hole is recorded as a segment without content that spans the missing revisions.
         if has_hole {
@@ -179,16 +191,15 @@ impl SegmentBuilder {
         Ok(())
     }
 
-    /// Ends the comparison of a new watch with the log. Unless the history `is_proven` to be the
-    /// same, a new lineage begins.
-    fn end_comparison(&mut self, is_proven: bool) -> Result<(), DivergenceReason> {
+    /// Ends the comparison of a new watch with the log.
+    fn end_comparison(&mut self, outcome: ComparisonOutcome) -> Result<(), DivergenceReason> {
         if self.needs_match {
             return Err("does not show the last archived revision");
         }
 
         self.compare_until_ms = None;
         self.has_matched = true;
-        if !is_proven {
+        if outcome == ComparisonOutcome::Unproven {
             self.lineage += 1;
         }
         Ok(())
@@ -215,11 +226,16 @@ impl SegmentBuilder {
                 return Err(DIFFERENT_EVENTS);
             } else if self.is_comparing() {
                 self.needs_match = false;
-                self.end_comparison(self.source.has_random_id)?;
+                let outcome = if self.source.has_random_id {
+                    ComparisonOutcome::Proven
+                } else {
+                    ComparisonOutcome::Unproven
+                };
+                self.end_comparison(outcome)?;
             }
         } else if revision == self.last_revision + 1 {
             if self.is_comparing() {
-                self.end_comparison(false)?;
+                self.end_comparison(ComparisonOutcome::Unproven)?;
                 self.record_reached_probes();
             }
 
@@ -253,7 +269,7 @@ impl SegmentBuilder {
         revision: u64,
     ) -> Result<(), DivergenceReason> {
         if self.compare_until_ms.is_some_and(|until_ms| sent.mono_ms >= until_ms) {
-            self.end_comparison(false)?;
+            self.end_comparison(ComparisonOutcome::Unproven)?;
         }
 
         self.early_probes.truncate(MAX_PROBES - 1);

@@ -15,8 +15,8 @@ use super::bolt::{BoltCursor, BoltReader};
 use crate::backup::error::BackupError;
 use crate::backup::limits::OversizedKeys;
 use crate::backup::source::{
-    BackupFormat, BackupInspection, CHUNK_BYTES, EtcdContents, LEASES_PER_PART, PartReader,
-    ProgressFn,
+    BackupFormat, BackupInspection, CHUNK_BYTES, EtcdContents, EtcdHashCheck, LEASES_PER_PART,
+    PartReader, ProgressFn,
 };
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
@@ -90,11 +90,10 @@ struct HistoryCursor {
 }
 
 impl<R: Read + Seek> EtcdSnapshotReader<R> {
-    /// Reads everything except the history, using at most `max_memory_bytes`. With `skips_hash`, a
-    /// missing or wrong SHA-256 is only a warning.
+    /// Reads everything except the history, using at most `max_memory_bytes`.
     pub(crate) fn open(
         mut file: R,
-        skips_hash: bool,
+        hash_check: EtcdHashCheck,
         max_memory_bytes: usize,
         progress: &impl ProgressFn,
     ) -> Result<(EtcdSnapshotReader<R>, EtcdMetadata), BackupError> {
@@ -102,11 +101,11 @@ impl<R: Read + Seek> EtcdSnapshotReader<R> {
         let mut bolt = BoltReader::open(file, len_bytes)?;
 
         let warning = match check_hash(bolt.file(), len_bytes, progress) {
-            Err(BackupError::NoHash) if skips_hash => Some(
+            Err(BackupError::NoHash) if hash_check == EtcdHashCheck::WarnOnly => Some(
                 "the file has no SHA-256, so damaged values are not detected; a member's db file \
                  may also lack the last writes, which `etcdctl snapshot save` includes",
             ),
-            Err(BackupError::HashMismatch) if skips_hash => {
+            Err(BackupError::HashMismatch) if hash_check == EtcdHashCheck::WarnOnly => {
                 Some("the file does not match its SHA-256; keys or values may be wrong")
             }
             checked => checked.map(|()| None)?,

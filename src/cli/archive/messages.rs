@@ -214,7 +214,14 @@ fn describe_revisions(
     Vec::from_iter(revisions.map(describe)).join(" or ")
 }
 
-pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {
+/// Distinguishes a prune that deletes objects from one that only counts them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PruneMode {
+    Delete,
+    DryRun,
+}
+
+pub(crate) fn pruned(pruned: &PruneOutcome, mode: PruneMode) -> String {
     let PruneOutcome {
         timeline,
         retention_ms,
@@ -229,7 +236,7 @@ pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {
              archiver, or to `mokv archive prune`"
         );
     };
-    let verb = if is_dry_run { "would delete" } else { "deleted" };
+    let verb = if mode == PruneMode::DryRun { "would delete" } else { "deleted" };
     let rest = kept.map_or("no base is left".to_owned(), |base| {
         format!(
             "the oldest base left is revision {} of {}",

@@ -17,7 +17,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
 use super::clock::{mono_ms, now};
-use super::messages;
+use super::messages::{self, PruneMode};
 use super::metrics::{ArchiverMetrics, ArchiverTask};
 use super::reader::ArchiveHandle;
 use super::source::{self, ArchiverEvent, DownloadedBackup, SourceWatchEnd};
@@ -157,8 +157,9 @@ impl ArchiverDriver<'_> {
 
             let (start, spool) = match start.and_then(|start| Ok((start, spool?))) {
                 Ok(both) => both,
+                Err(error) if !self.was_current => return Err(self.archive.failed(&error)),
                 Err(error) => {
-                    self.bucket_failed(ArchiverTask::Log, &error, !self.was_current)?;
+                    self.bucket_failed(ArchiverTask::Log, &error)?;
                     sleep(START_PAUSE).await;
                     continue;
                 }
@@ -337,9 +338,11 @@ impl ArchiverDriver<'_> {
             ArchiverEvent::Oversized(key) => self.warn_oversized(&key),
             ArchiverEvent::SourceWatchEnd(end) => {
                 session.source = None;
-                session
-                    .archiver
-                    .on_watch_closed(self.now(), matches!(end, SourceWatchEnd::Compacted));
+                if matches!(end, SourceWatchEnd::Compacted) {
+                    session.archiver.on_watch_compacted(self.now());
+                } else {
+                    session.archiver.on_watch_closed(self.now());
+                }
                 if let SourceWatchEnd::Failed(error) = end {
                     self.source_failed(ArchiverTask::Watch, error)?;
                 }
@@ -395,7 +398,7 @@ impl ArchiverDriver<'_> {
         };
 
         match error {
-            Some(error) => self.bucket_failed(task, error, false)?,
+            Some(error) => self.bucket_failed(task, error)?,
             None => self.succeeded(task),
         }
         session.archiver.on_job_result(self.now(), done);
@@ -408,10 +411,10 @@ impl ArchiverDriver<'_> {
             all.iter().filter(|result| result.retention_ms.or(flag(result.timeline)).is_none());
         self.metrics.without_retention.set(lacking.clone().count() as i64);
         for pruned in lacking.filter(|result| self.warned_unpruned.insert(result.timeline)) {
-            warning!("{}", messages::pruned(pruned, false));
+            warning!("{}", messages::pruned(pruned, PruneMode::Delete));
         }
         for pruned in all.iter().filter(|result| result.object_count > 0) {
-            note!("{}", messages::pruned(pruned, false));
+            note!("{}", messages::pruned(pruned, PruneMode::Delete));
         }
     }
 
@@ -449,13 +452,8 @@ impl ArchiverDriver<'_> {
         Ok(())
     }
 
-    fn bucket_failed(
-        &mut self,
-        task: ArchiverTask,
-        error: &ArchiveError,
-        is_fatal: bool,
-    ) -> Result<(), CliError> {
-        if is_fatal || matches!(error, ArchiveError::Newer(..)) {
+    fn bucket_failed(&mut self, task: ArchiverTask, error: &ArchiveError) -> Result<(), CliError> {
+        if matches!(error, ArchiveError::Newer(..)) {
             return Err(self.archive.failed(error));
         }
         self.failed(task, self.archive.failed(error));

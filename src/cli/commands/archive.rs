@@ -19,6 +19,7 @@ use crate::backup::archive::{
     PruneInitiator, PruneOptions, PruneOutcome, RestorePoint, SegmentSlice, TimedRevision,
     TimelineCatalog,
 };
+use crate::cli::archive::messages::PruneMode;
 use crate::cli::archive::run::{self, RunArgs};
 use crate::cli::archive::{ArchiveHandle, LocalHost, for_client, messages};
 use crate::cli::exit::{CliError, note, warning};
@@ -362,9 +363,10 @@ fn prune(args: &ArchivePruneArgs) -> Result<(), CliError> {
 
     let (done, skipped): (Vec<_>, Vec<_>) =
         outcomes.iter().partition(|outcome| outcome.retention_ms.is_some());
-    let printed = print_lines(done.iter().map(|pruned| messages::pruned(pruned, args.dry_run)));
+    let mode = if args.dry_run { PruneMode::DryRun } else { PruneMode::Delete };
+    let printed = print_lines(done.iter().map(|pruned| messages::pruned(pruned, mode)));
     for pruned in &skipped {
-        warning!("{}", messages::pruned(pruned, args.dry_run));
+        warning!("{}", messages::pruned(pruned, mode));
     }
     warn_about_expired(
         &archive,

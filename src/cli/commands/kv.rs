@@ -14,8 +14,8 @@ use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::input::{read_stdin, values};
 use crate::cli::leases::{hex_id, lease_error};
 use crate::cli::output::{
-    OutputFormat, OutputPrinter, PAIR_HEADER, escape, for_terminal, pair_row, print_json_pair,
-    print_with, print_written,
+    OutputFormat, OutputPrinter, PAIR_HEADER, for_terminal, pair_row, print_json_pair, print_with,
+    print_written,
 };
 use crate::cli::quoting::{SuggestedCommand, display_name};
 

@@ -100,14 +100,21 @@ pub(crate) fn run(command: &TlsCommand) -> Result<(), CliError> {
         }
         TlsCommand::Member(args) => member(args),
         TlsCommand::Client { name, issuing } => {
-            let subject = issuing.subject(name, false)?;
+            let subject = issuing.subject(name, CertificateHolder::Client)?;
             issuing.issue(name, &subject, None)
         }
     }
 }
 
+/// The kind of program that a certificate identifies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CertificateHolder {
+    Member,
+    Client,
+}
+
 fn member(args: &TlsMemberArgs) -> Result<(), CliError> {
-    let mut subject = args.issuing.subject(&args.name, true)?;
+    let mut subject = args.issuing.subject(&args.name, CertificateHolder::Member)?;
     let folder = args.issuing.dir.join(&args.name);
     let first_host = dialed_host(&subject.hosts).cloned();
 
@@ -159,7 +166,12 @@ fn bound_host(folder: &Path) -> Option<String> {
 impl IssueArgs {
     /// Returns the subject of the existing certificate with `--renew`, or else a new subject
     /// without hosts.
-    fn subject(&self, name: &str, is_member: bool) -> Result<CertificateSubject, CliError> {
+    fn subject(
+        &self,
+        name: &str,
+        holder: CertificateHolder,
+    ) -> Result<CertificateSubject, CliError> {
+        let is_member = holder == CertificateHolder::Member;
         if !self.renew {
             return Ok(CertificateSubject {
                 common_name: name.to_owned(),

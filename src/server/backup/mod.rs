@@ -27,7 +27,7 @@ use std::path::Path;
 use super::data_dir::has_data;
 use super::data_dir::source::{self, NOT_A_FILE};
 use super::error::ServeError;
-use crate::backup::{ProgressFn, VerifiedBackup};
+use crate::backup::{EtcdHashCheck, ProgressFn, VerifiedBackup};
 
 /// Returns whether `path` is an etcd database in a data directory that also has mökv's data. Such a
 /// database lacks all writes since the migration.
@@ -38,14 +38,14 @@ pub fn is_outdated(path: &Path) -> bool {
         && path.ancestors().nth(3).is_some_and(has_data)
 }
 
-/// Reads and verifies a whole backup or etcd snapshot. With `skips_hash`, an etcd snapshot is
-/// accepted without a valid SHA-256.
+/// Reads and verifies a whole backup or etcd snapshot. `hash_check` decides whether an etcd
+/// snapshot is accepted without a valid SHA-256.
 ///
 /// # Errors
 /// When the file is corrupt or incomplete, or is neither a backup nor an etcd snapshot.
 pub fn verify(
     path: &Path,
-    skips_hash: bool,
+    hash_check: EtcdHashCheck,
     progress: &impl ProgressFn,
 ) -> Result<VerifiedBackup, ServeError> {
     if path.join("member").is_dir() {
@@ -56,5 +56,5 @@ pub fn verify(
         };
         return Err(format!("{NOT_A_FILE}{hint}").into());
     }
-    source::open(path, skips_hash, progress)
+    source::open(path, hash_check, progress)
 }

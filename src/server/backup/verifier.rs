@@ -6,7 +6,9 @@ use std::io::{self, Write};
 
 use tempfile::NamedTempFile;
 
-use crate::backup::{BackupError, BackupFormat, BackupSummary, ProgressFn, kind_of, native};
+use crate::backup::{
+    BackupError, BackupFormat, BackupSummary, EtcdHashCheck, ProgressFn, kind_of, native,
+};
 use crate::server::disk::write_behind;
 use crate::server::error::ServeError;
 use crate::storage::BLOCK_BYTES;
@@ -91,10 +93,12 @@ impl<W: Write> BackupVerifier<'_, W> {
         self.flush()?;
         match self.state {
             VerifierState::DetectingFormat(_) => Err(BackupError::NotABackup.into()),
-            VerifierState::Native(decoder) => Ok((decoder.finish(true)?.0, Vec::new())),
+            VerifierState::Native(decoder) => {
+                Ok((decoder.finish(native::BackupTrailer::Sha256)?.0, Vec::new()))
+            }
             VerifierState::Etcd(copy) => {
                 let file = copy.as_ref().or(self.file).expect("a stream has a copy");
-                super::verify(file.path(), false, progress)
+                super::verify(file.path(), EtcdHashCheck::Require, progress)
                     .map(|backup| (backup.summary, backup.warnings))
             }
         }

@@ -5,7 +5,9 @@ use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use super::etcd;
-use crate::backup::{self, BackupFormat, ProgressFn, RestoreTarget, StoredCluster, kind_of};
+use crate::backup::{
+    self, BackupFormat, EtcdHashCheck, ProgressFn, RestoreTarget, StoredCluster, kind_of,
+};
 use crate::replica::MAX_MEMBERS;
 use crate::replica::lifecycle::startup::{DATABASE, RestoreInput};
 use crate::server::error::ServeError;
@@ -17,7 +19,7 @@ pub(in crate::server) const NOT_A_FILE: &str = "this is not a regular file; name
 /// Opens and verifies a backup, or a database of etcd.
 pub(in crate::server) fn open(
     path: &Path,
-    skips_hash: bool,
+    hash_check: EtcdHashCheck,
     progress: &impl ProgressFn,
 ) -> Result<backup::VerifiedBackup, ServeError> {
     // Check the type first, because opening a pipe would block until it has a writer.
@@ -32,7 +34,7 @@ pub(in crate::server) fn open(
     {
         return Err("etcd is using this file; stop it, or use `etcdctl snapshot save`".into());
     }
-    Ok(backup::VerifiedBackup::open(file, skips_hash, machine::memory_limit_bytes(0), progress)?)
+    Ok(backup::VerifiedBackup::open(file, hash_check, machine::memory_limit_bytes(0), progress)?)
 }
 
 /// Reads the database that `etcdutl` has restored in `dir`, or that a frozen etcd has left there.
@@ -44,7 +46,7 @@ pub(super) fn import(
 ) -> Result<RestoreInput, ServeError> {
     let path = dir.join(DATABASE);
     // `open` locks the database, which keeps etcd from starting during the import.
-    let verified = open(&path, true, &log_progress)?;
+    let verified = open(&path, EtcdHashCheck::WarnOnly, &log_progress)?;
     let cluster = StoredCluster::read(File::open(&path)?)?;
     if cluster.members.len() > MAX_MEMBERS {
         return Err(

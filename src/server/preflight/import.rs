@@ -6,7 +6,7 @@ use std::fs::File;
 use super::data_dir::DISK_SPACE;
 use super::{CheckResult, PreflightCheck, ServerSettings};
 use crate::backup::{
-    BackupError, BackupFormat, RestoreTarget, StoredCluster, VerifiedBackup,
+    BackupError, BackupFormat, EtcdHashCheck, RestoreTarget, StoredCluster, VerifiedBackup,
     recommended_memory_bytes,
 };
 use crate::replica::lifecycle::startup::{
@@ -59,7 +59,8 @@ fn scan(
     let file = File::open(files.path(DATABASE))?;
     let quiet = |_, _, _| {};
     let listed = StoredCluster::read(&file)?.voters();
-    let backup = VerifiedBackup::open(file, true, memory_limit_bytes(0), &quiet)?;
+    let backup =
+        VerifiedBackup::open(file, EtcdHashCheck::WarnOnly, memory_limit_bytes(0), &quiet)?;
     let memory_bytes = backup.min_memory_bytes();
     let target =
         RestoreTarget { memory_bytes: limit, ..RestoreTarget::unlimited(BackupFormat::Mokv) };

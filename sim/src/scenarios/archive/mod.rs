@@ -212,12 +212,7 @@ impl ArchiveModel {
             4 => process.paused_until_ms = now_ms + self.prng.below(2 * RETENTION_MS),
             5..=6 => process.stalled_until_ms = now_ms + self.prng.below(20_000),
             7..=12 if process.watch.take().is_some() => {
-                process
-                    .archiver
-                    .as_mut()
-                    .expect("it watches")
-                    .0
-                    .on_watch_closed(self.now(number), false);
+                process.archiver.as_mut().expect("it watches").0.on_watch_closed(self.now(number));
             }
             13..=16 if plan.shift_ms > 0 && number == 0 => {
                 self.shifts_ms[0] = (self.prng.below(3) as i64 - 1) * plan.shift_ms as i64;

@@ -143,7 +143,7 @@ impl ArchiverProcess {
         match (action, &mut self.watch) {
             (Some((ArchiverAction::Watch(_), _)), _) | (None, Some(_)) if is_down => {
                 self.watch = None;
-                archiver.on_watch_closed(now, false);
+                archiver.on_watch_closed(now);
             }
             (Some((ArchiverAction::Watch(from), _)), _) => {
                 let cluster = source.cluster;
@@ -172,7 +172,11 @@ impl ArchiverProcess {
             }
             (None, &mut Some((watched, next))) if watched != present || next < source.compacted => {
                 self.watch = None;
-                archiver.on_watch_closed(now, watched == present);
+                if watched == present {
+                    archiver.on_watch_compacted(now);
+                } else {
+                    archiver.on_watch_closed(now);
+                }
             }
             (None, Some((_, next))) => {
                 archiver.on_probe(now, now, source.last());

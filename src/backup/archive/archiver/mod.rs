@@ -238,12 +238,15 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         self.auth_fingerprint = Some(fingerprint);
     }
 
+    /// Notes that the watch has ended, or could not be opened, because the source has compacted the
+    /// next revision.
+    pub fn on_watch_compacted(&mut self, now: ClockReading) {
+        self.pending_end.get_or_insert(ArchiverEndReason::Compacted(self.builder.last_revision));
+        self.on_watch_closed(now);
+    }
+
     /// Notes that the watch has ended, or could not be opened.
-    pub fn on_watch_closed(&mut self, now: ClockReading, is_compacted: bool) {
-        if is_compacted {
-            self.pending_end
-                .get_or_insert(ArchiverEndReason::Compacted(self.builder.last_revision));
-        }
+    pub fn on_watch_closed(&mut self, now: ClockReading) {
         self.watch = ArchiverWatchState::Closed(now.mono_ms + WATCH_PAUSE_MS);
         self.builder.on_watch_closed();
         self.next_base.watched_until = self.next_base.watched_until.min(self.builder.last_revision);
@@ -598,7 +601,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
 
     fn unwatch(&mut self) {
         if !matches!(self.watch, ArchiverWatchState::Closed(_)) {
-            self.on_watch_closed(ClockReading::default(), false);
+            self.on_watch_closed(ClockReading::default());
             self.actions.push_back(ArchiverAction::Unwatch);
         }
     }

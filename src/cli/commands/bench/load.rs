@@ -65,6 +65,13 @@ pub(super) struct BenchStats {
     pub(super) elapsed: Duration,
 }
 
+/// The kind of a single call of a benchmark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BenchCall {
+    Put,
+    Get,
+}
+
 impl BenchWorkload {
     pub(super) fn reads(self) -> bool {
         self != BenchWorkload::Put
@@ -120,7 +127,7 @@ impl BenchLoad {
             let client = client.clone();
             async move {
                 for key in (first..load.keys).step_by(tasks as usize) {
-                    match load.call(&client, key, true).await {
+                    match load.call(&client, key, BenchCall::Put).await {
                         Some(Ok(())) => {}
                         Some(Err(error)) => load.stop(BenchStopReason::Error(error)),
                         None => break,
@@ -174,7 +181,8 @@ impl BenchLoad {
                     let is_put = workload == BenchWorkload::Put
                         || workload == BenchWorkload::Mixed && number % 2 == 1;
                     let key = load.random.hash_one(number) % load.keys;
-                    let Some(result) = load.call(&client, key, is_put).await else { return };
+                    let call = if is_put { BenchCall::Put } else { BenchCall::Get };
+                    let Some(result) = load.call(&client, key, call).await else { return };
                     stats.borrow_mut().record(result, timed_from.elapsed());
                 }
             });
@@ -188,16 +196,20 @@ impl BenchLoad {
     }
 
     /// Makes one call, unless the load has stopped.
-    async fn call(&self, client: &Client, key: u64, is_put: bool) -> Option<Result<(), Error>> {
+    async fn call(&self, client: &Client, key: u64, call: BenchCall) -> Option<Result<(), Error>> {
         let take = |left: u64| left.checked_sub(self.put_bytes());
-        if is_put && self.remaining_bytes.try_update(Relaxed, Relaxed, take).is_err() {
+        if call == BenchCall::Put
+            && self.remaining_bytes.try_update(Relaxed, Relaxed, take).is_err()
+        {
             self.stop(BenchStopReason::Memory);
         }
 
         let key = self.stop_reason().is_none().then(|| format!("{}{key}", self.prefix))?;
-        let result = match is_put {
-            true => client.send_put(PutRequest::new(key, self.value.clone())).await.map(drop),
-            false => client.range(RangeRequest::new(&key)).await.and_then(|response| {
+        let result = match call {
+            BenchCall::Put => {
+                client.send_put(PutRequest::new(key, self.value.clone())).await.map(drop)
+            }
+            BenchCall::Get => client.range(RangeRequest::new(&key)).await.and_then(|response| {
                 response
                     .kvs
                     .first()

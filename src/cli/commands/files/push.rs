@@ -97,6 +97,15 @@ pub(crate) struct PushArgs {
     client: ClientArgs,
 }
 
+/// The purpose of sending a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PushTxnMode {
+    Write,
+    /// The first compare is replaced by one that always fails. The servers then check their limits,
+    /// but write nothing.
+    Probe,
+}
+
 /// The result of sending changes in one transaction.
 #[derive(PartialEq, Eq)]
 enum PushTxnOutcome {
@@ -382,7 +391,7 @@ impl DirectoryPusher<'_> {
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
         if let PushTxnOutcome::TooLarge =
-            self.send(std::slice::from_ref(largest), &[], true).await?
+            self.send(std::slice::from_ref(largest), &[], PushTxnMode::Probe).await?
         {
             return Err(self.too_large_error(largest));
         }
@@ -448,7 +457,8 @@ impl DirectoryPusher<'_> {
         let result = if is_dry_run && is_small {
             Ok(PushTxnOutcome::Accepted)
         } else {
-            self.send(changes, guards, is_dry_run).await
+            let mode = if is_dry_run { PushTxnMode::Probe } else { PushTxnMode::Write };
+            self.send(changes, guards, mode).await
         };
 
         match result {
@@ -468,14 +478,11 @@ impl DirectoryPusher<'_> {
     /// Sends `changes` in the first transaction layout that is within the servers' limits. It tries
     /// a flat and a nested layout with `guards`, if there are any, and then both again with only
     /// the compares of the changed keys.
-    ///
-    /// With `is_probe`, the first compare is replaced by one that always fails. The servers then
-    /// check their limits, but write nothing.
     async fn send(
         &self,
         changes: &[FileChange],
         guards: &[Compare],
-        is_probe: bool,
+        mode: PushTxnMode,
     ) -> Result<PushTxnOutcome, Error> {
         if total_bytes(changes) > MAX_TXN_BYTES {
             return Ok(PushTxnOutcome::TooLarge);
@@ -488,12 +495,12 @@ impl DirectoryPusher<'_> {
             choices.flat_map(|guards| [flat_txn, nested_txn].map(|layout| (guards, layout)))
         {
             let mut request = layout(guards, &writes);
-            if is_probe {
+            if mode == PushTxnMode::Probe {
                 request.compare[0] = Compare::revision(&changes[0].key).less_than(0);
             }
 
             return match send_large_txn(&self.client, request).await {
-                Ok(_) if is_probe => Ok(PushTxnOutcome::Accepted),
+                Ok(_) if mode == PushTxnMode::Probe => Ok(PushTxnOutcome::Accepted),
                 Ok(response) if response.succeeded => {
                     self.record_revisions(response.revision() - 1, response.revision());
                     Ok(PushTxnOutcome::Accepted)
@@ -505,7 +512,7 @@ impl DirectoryPusher<'_> {
                     Ok(PushTxnOutcome::Accepted)
                 }
                 // A probe writes nothing, so a lost response is only an outage.
-                Err(Error::OutcomeUnknown { message }) if is_probe => {
+                Err(Error::OutcomeUnknown { message }) if mode == PushTxnMode::Probe => {
                     Err(Error::Unavailable { message, is_tls_failure: false })
                 }
                 Err(error) => Err(error),

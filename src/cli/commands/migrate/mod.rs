@@ -24,8 +24,8 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use crate::backup::{
-    self, BackupFormat, EtcdContents, FREEZE_MEMBER_ID, RestoreTarget, StoredCluster,
-    VerifiedBackup,
+    self, BackupFormat, EtcdContents, EtcdHashCheck, FREEZE_MEMBER_ID, RestoreTarget,
+    StoredCluster, VerifiedBackup,
 };
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, print_stderr, warning};
@@ -112,7 +112,10 @@ async fn check(cluster: &EtcdCluster, args: &ClientArgs) -> Result<MigrationRepo
     // keepalive pings.
     let scan = spawn_blocking(move || -> Result<_, backup::BackupError> {
         let stored = StoredCluster::read(&file)?;
-        Ok((stored, VerifiedBackup::open(file, false, memory_limit_bytes(0), &progress())?))
+        Ok((
+            stored,
+            VerifiedBackup::open(file, EtcdHashCheck::Require, memory_limit_bytes(0), &progress())?,
+        ))
     });
     let (stored, mut backup) = (scan.await.expect("a scan does not panic"))
         .map_err(|error| failed!("etcd's snapshot: {error}"))?;

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 
 use crate::backup::{
-    self, BackupFormat, BackupSummary, MAX_BUMPED_REVISION, RestoreTarget, RevisionBump,
+    self, BackupFormat, BackupSummary, EtcdHashCheck, MAX_BUMPED_REVISION, RestoreTarget,
+    RevisionBump,
 };
 use crate::cli::backup_input::{BackupInputArgs, RestorePointArgs, verify};
 use crate::cli::client::ClientArgs;
@@ -159,7 +160,7 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
                     .restore(&target, move |_, done, total| progress("converting", done, total))
                     .and_then(|(_, parts)| backup::write(parts, kind, &mut temp_file.as_file()))
                     .map_err(|error| with_path(&converted, error))?;
-                Ok(verify(temp_file.path(), false)?.summary)
+                Ok(verify(temp_file.path(), EtcdHashCheck::Require)?.summary)
             })?;
             print(OutputPrinter::stdout(), &BackupSummary { etcd: None, ..summary }, None)
         }

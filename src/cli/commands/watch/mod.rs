@@ -21,7 +21,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use mokv_client::{Event, KeyValue, Keys, WatchCreateRequest};
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
-use serde_json::json;
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, usage};
