@@ -179,18 +179,7 @@ pub(super) fn unrestorable_message(
         UnrestorableReason::Before => format!("{requested} is before the start of the archive"),
     };
 
-    let nearest = nearest.into_iter().flatten().map(|revision| {
-        match reader
-            .catalog(timeline)
-            .map(|catalog| catalog.locate(Some(RestorePoint::Revision(revision))))
-        {
-            Some(Ok(point)) => {
-                format!("revision {revision} ({})", format_local_time(point.time_ms))
-            }
-            _ => format!("revision {revision}"),
-        }
-    });
-    let nearest = Vec::from_iter(nearest).join(" or ");
+    let nearest = describe_revisions(reader, timeline, nearest.into_iter().flatten());
     if !nearest.is_empty() {
         text += &format!("; the nearest that can be restored is {nearest}");
     }
@@ -207,7 +196,32 @@ pub(super) fn unrestorable_message(
     text
 }
 
-pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {
+/// Formats `revisions` as alternatives, each with its time if the timeline can restore it.
+fn describe_revisions(
+    reader: &ArchiveReader,
+    timeline: u32,
+    revisions: impl Iterator<Item = u64>,
+) -> String {
+    let describe = |revision| {
+        let at = Some(RestorePoint::Revision(revision));
+        match reader.catalog(timeline).map(|catalog| catalog.locate(at)) {
+            Some(Ok(point)) => {
+                format!("revision {revision} ({})", format_local_time(point.time_ms))
+            }
+            _ => format!("revision {revision}"),
+        }
+    };
+    Vec::from_iter(revisions.map(describe)).join(" or ")
+}
+
+/// Distinguishes a prune that deletes objects from one that only counts them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PruneMode {
+    Delete,
+    DryRun,
+}
+
+pub(crate) fn pruned(pruned: &PruneOutcome, mode: PruneMode) -> String {
     let PruneOutcome {
         timeline,
         retention_ms,
@@ -222,7 +236,7 @@ pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {
              archiver, or to `mokv archive prune`"
         );
     };
-    let verb = if is_dry_run { "would delete" } else { "deleted" };
+    let verb = if mode == PruneMode::DryRun { "would delete" } else { "deleted" };
     let rest = kept.map_or("no base is left".to_owned(), |base| {
         format!(
             "the oldest base left is revision {} of {}",
