@@ -8,39 +8,25 @@ use crate::replica::{
     SnapshotRejection,
 };
 use crate::types::{
-    ClusterId, Configuration, CorruptionAlarm, LogSpace, NodeId, Revision, StoreFormat,
-    outdated_advice,
+    ClusterId, Configuration, CorruptionAlarm, LogIndex, LogSpace, NodeId, Revision, StoreFormat,
+    Term, outdated_advice,
 };
 
 /// Logs `event` as one line.
 pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
     match event {
-        ReplicaEvent::LeaderChanged { term, leader: Some(leader) } => {
-            info!(term, %leader, "a leader is known")
-        }
-        ReplicaEvent::LeaderChanged { term, leader: None } => info!(term, "no leader is known"),
+        ReplicaEvent::LeaderChanged { term, leader } => log_leader(*term, *leader),
         ReplicaEvent::SteppedDown(reason) => log_step_down(*reason),
-        ReplicaEvent::DiskOverloaded { successor } => {
-            warn!(%successor, "transferring leadership: the disk cannot keep up with the writes")
-        }
-        ReplicaEvent::PriorityTransfer { successor } => {
-            info!(%successor, "transferring leadership by priority")
-        }
-        ReplicaEvent::MemberChangeProposed { reason, .. } => {
-            info!(reason, "proposing a change of the members")
-        }
-        ReplicaEvent::ConfigurationCommitted(configuration) => {
-            let members = describe_members(configuration);
-            info!(members, joint = configuration.is_joint(), "the members changed");
-        }
+        ReplicaEvent::DiskOverloaded { successor } => log_overload_transfer(*successor),
+        ReplicaEvent::PriorityTransfer { successor } => log_priority_transfer(*successor),
+        ReplicaEvent::MemberChangeProposed { reason, .. } => log_proposed_change(reason),
+        ReplicaEvent::ConfigurationCommitted(configuration) => log_members(configuration),
         ReplicaEvent::Removed => log_removal(),
         ReplicaEvent::RemovedAsDead => log_removal_as_dead(),
         ReplicaEvent::SmallNonVoter { name, max_memory_bytes } => {
             log_small_non_voter(name, *max_memory_bytes)
         }
-        ReplicaEvent::BadMessage { from, cause } => {
-            warn!(%from, cause, "refused a peer's message")
-        }
+        ReplicaEvent::BadMessage { from, cause } => log_bad_message(*from, cause),
         ReplicaEvent::GossipMemberChanged { name, id, state } => info!(name, %id, ?state, "gossip"),
         ReplicaEvent::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
         ReplicaEvent::NoCluster(waiting) => {
@@ -49,12 +35,8 @@ pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
         ReplicaEvent::SnapshotTaken { index, len_bytes, .. } => {
             info!(index = index.0, bytes = len_bytes, "took a snapshot");
         }
-        ReplicaEvent::SnapshotAbandoned(index) => {
-            warn!(index = index.0, "disk full: dropped a snapshot; it is tried again");
-        }
-        ReplicaEvent::SnapshotInstalled(meta) => {
-            info!(index = meta.index.0, "installed a snapshot from the leader");
-        }
+        ReplicaEvent::SnapshotAbandoned(index) => log_abandoned_snapshot(*index),
+        ReplicaEvent::SnapshotInstalled(meta) => log_installed_snapshot(meta.index),
         ReplicaEvent::SnapshotRejected(rejection) => log_snapshot_rejection(rejection),
         ReplicaEvent::RemovalRequested(member) => {
             info!(?member, "asking for the removal of a member")
@@ -67,9 +49,7 @@ pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
         ReplicaEvent::AddressChangeBlocked(name) => log_blocked_address_change(name),
         ReplicaEvent::FormerMember { id, host } => log_former_member(*id, host),
         ReplicaEvent::ForeignMember { name, at, cluster } => log_foreign_member(name, at, *cluster),
-        ReplicaEvent::RemovalUnfinished => {
-            info!("removal not finished in time; it may still complete")
-        }
+        ReplicaEvent::RemovalUnfinished => log_unfinished_removal(),
         ReplicaEvent::CorruptSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         ReplicaEvent::Alarms { alarms, max_memory_bytes } => log_alarms(*alarms, *max_memory_bytes),
         ReplicaEvent::Oversized { key_bytes, history_bytes, max_memory_bytes } => {
@@ -96,6 +76,46 @@ pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
         ReplicaEvent::DuplicateName { name, at } => log_duplicate_name(name, at, flags),
         ReplicaEvent::NameTaken { name, id } => log_taken_name(name, *id, flags),
     }
+}
+
+fn log_leader(term: Term, leader: Option<NodeId>) {
+    match leader {
+        Some(leader) => info!(term, %leader, "a leader is known"),
+        None => info!(term, "no leader is known"),
+    }
+}
+
+fn log_overload_transfer(successor: NodeId) {
+    warn!(%successor, "transferring leadership: the disk cannot keep up with the writes");
+}
+
+fn log_priority_transfer(successor: NodeId) {
+    info!(%successor, "transferring leadership by priority");
+}
+
+fn log_members(configuration: &Configuration) {
+    let members = describe_members(configuration);
+    info!(members, joint = configuration.is_joint(), "the members changed");
+}
+
+fn log_bad_message(from: NodeId, cause: &str) {
+    warn!(%from, cause, "refused a peer's message");
+}
+
+fn log_abandoned_snapshot(index: LogIndex) {
+    warn!(index = index.0, "disk full: dropped a snapshot; it is tried again");
+}
+
+fn log_installed_snapshot(index: LogIndex) {
+    info!(index = index.0, "installed a snapshot from the leader");
+}
+
+fn log_unfinished_removal() {
+    info!("removal not finished in time; it may still complete");
+}
+
+fn log_proposed_change(reason: &str) {
+    info!(reason, "proposing a change of the members");
 }
 
 fn log_duplicate_name(name: &str, at: impl std::fmt::Display, flags: &FlagNames) {

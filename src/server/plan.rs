@@ -130,23 +130,12 @@ pub(super) fn prepare(
 
     peers.node = replica_start.storage.identity().node;
     let (name, addr) = name_and_hint(&replica_start.advertised);
-    if name != configured.addr && configured.is_derived {
-        tracing::info!(addr = name, "advertising the stored address");
-    } else if name != configured.addr {
-        tracing::info!(addr = name, "advertising the address that `member update` has set");
-    }
+    log_address_override(&name, &configured);
     peers.tunnel_from = peers.tunnel_from.and(Some(name));
     let config = settings.effective().config(&replica_start, addr, unix_ms(), random_u64);
 
     let files = StdFiles::new(settings);
-    if let Some(copies) = data_dir::describe_quarantine(&files, replica_start.member_dir) {
-        tracing::info!(copies, "the data directory has quarantined data");
-    }
-    if replica_start.member_dir == MemberDir::EtcdSubdir
-        && let Err(error) = files.guard_wal_dir()
-    {
-        tracing::warn!(%error, "cannot keep etcd from starting with this --wal-dir");
-    }
+    report_and_guard_files(&files, replica_start.member_dir);
 
     let ReplicaStart { member_dir, storage, first_ops, recovered, seeds, advertised, .. } =
         replica_start;
@@ -164,4 +153,26 @@ pub(super) fn prepare(
         address,
         announcer,
     })
+}
+
+/// Logs the advertised address `name` if it differs from the configured one.
+fn log_address_override(name: &str, configured: &PeerSettings) {
+    if name != configured.addr && configured.is_derived {
+        tracing::info!(addr = name, "advertising the stored address");
+    } else if name != configured.addr {
+        tracing::info!(addr = name, "advertising the address that `member update` has set");
+    }
+}
+
+/// Logs any quarantined data. In a data directory of etcd, also keeps etcd from starting with its
+/// separate WAL directory.
+fn report_and_guard_files(files: &StdFiles, member_dir: MemberDir) {
+    if let Some(copies) = data_dir::describe_quarantine(files, member_dir) {
+        tracing::info!(copies, "the data directory has quarantined data");
+    }
+    if member_dir == MemberDir::EtcdSubdir
+        && let Err(error) = files.guard_wal_dir()
+    {
+        tracing::warn!(%error, "cannot keep etcd from starting with this --wal-dir");
+    }
 }

@@ -22,7 +22,7 @@ use crate::replica::{
 };
 use crate::rpc::client_port::OutputRouter;
 use crate::rpc::lookup;
-use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
+use crate::rpc::peer::{PeerConfig, PeerTransport};
 use crate::runtime::wait::WakeSignal;
 use crate::runtime::{self, AsyncTimer, TaskHandle};
 use crate::server::data_dir::quota::QuotaStateTracker;
@@ -38,9 +38,7 @@ use crate::server::shared::ServerPhase;
 use crate::server::{event_log, fail_stop, logging, names, progress};
 use crate::service::{self, AuthJob, CallId, ClientService};
 use crate::storage::{DiskOp, SEGMENT_BYTES};
-use crate::types::{
-    ClusterId, Entry, ForeignDial, NodeId, PredecessorLog, StoreFormat, SuccessorCluster,
-};
+use crate::types::{Entry, NodeId};
 
 /// The pause before a write at startup is retried after the disk was full.
 const DISK_FULL_RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -573,66 +571,5 @@ impl ReplicaDriver {
 
     pub(super) fn transport(&self) -> &PeerTransport {
         self.transport.get().expect("nothing is sent before the links are open")
-    }
-}
-
-impl PeerEvents for ReplicaDriver {
-    fn message(&self, from: NodeId, body: Bytes) {
-        self.peer_counters.count(from, |counts| counts.received_bytes += body.len() as u64);
-        self.send_input(ReplicaInput::Message(from, body));
-    }
-
-    fn message_arriving(&self, from: NodeId, since: Duration) {
-        self.send_input(ReplicaInput::Receiving(from, since.as_millis() as u64));
-    }
-
-    fn dial_refused(&self, peer: NodeId) {
-        self.send_input(ReplicaInput::DialRefused(peer));
-    }
-
-    fn dial_failed(&self, peer: NodeId) {
-        self.send_input(ReplicaInput::DialFailed(peer));
-    }
-
-    fn fenced(&self, peer: NodeId, successor: SuccessorCluster) {
-        self.send_input(ReplicaInput::Fenced(peer, successor));
-    }
-
-    fn foreign_dial(&self, dial: ForeignDial) -> Option<PredecessorLog> {
-        let predecessor = self.replica().predecessor_for(&dial);
-        self.send_input(ReplicaInput::ForeignDial(dial));
-        predecessor
-    }
-
-    fn link_up(&self, peer: NodeId) {
-        self.contact.borrow_mut().record_link(peer, self.now_ms());
-        self.send_input(ReplicaInput::LinkUp(peer));
-    }
-
-    fn link_down(&self, peer: NodeId) {
-        self.send_input(ReplicaInput::LinkDown(peer));
-    }
-
-    fn peer_linked(&self, peer: NodeId, latest: StoreFormat) {
-        self.contact.borrow_mut().record_link(peer, self.now_ms());
-        self.send_input(ReplicaInput::PeerConnected(peer, latest));
-    }
-
-    fn dialed_by_member(&self, cluster: ClusterId) {
-        self.send_input(ReplicaInput::DialedByCluster(cluster));
-    }
-
-    fn packet(&self, from: &str, bytes: &[u8]) {
-        self.context.metrics.mokv_gossip_packets_received_total.inc();
-        self.send_input(ReplicaInput::Packet(from.to_owned(), Bytes::copy_from_slice(bytes)));
-    }
-
-    fn push_pull_request(&self, from: &str, body: Bytes) -> Option<Bytes> {
-        self.has_input.raise();
-        self.service.borrow_mut().push_pull(from.to_owned(), &body, self.now_ms())
-    }
-
-    fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
-        self.send_input(ReplicaInput::PushPullReply(to.to_owned(), result.ok()));
     }
 }

@@ -9,6 +9,7 @@ mod driver;
 mod first_contact;
 mod garbage;
 mod mesh;
+mod peer_events;
 mod shards;
 
 use std::rc::Rc;
