@@ -15,7 +15,7 @@ use mokv_test_support::ports::free_ports;
 use prost::Message;
 
 use crate::Result;
-use crate::store::{self, BenchServer, BenchStore};
+use crate::store::{self, BenchServer, BenchStore, TlsMode};
 
 pub(crate) const NAME: &str = "etcd";
 
@@ -33,9 +33,12 @@ pub(crate) fn http_port_flag() -> String {
 
 /// Starts three members with empty directories in `data`, and waits for a leader. With TLS, each
 /// member has a separate client port for it.
-pub(crate) fn start(data: &Path, tls: bool) -> Result<BenchStore> {
+pub(crate) fn start(data: &Path, tls: TlsMode) -> Result<BenchStore> {
     store::empty_directory(data)?;
-    let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
+    let tls = match tls {
+        TlsMode::On => Some(certificates::local(&data.join("tls"))?),
+        TlsMode::Off => None,
+    };
 
     let ports = free_ports(9);
     let scheme = if tls.is_some() { "https" } else { "http" };

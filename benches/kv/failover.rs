@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::http2::{BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::PIPELINE;
-use crate::store::{self, BenchStore};
+use crate::store::{self, BenchStore, TlsMode};
 use crate::{Result, auth, etcd, load, mokv};
 
 const MOKV: &str = "mökv";
@@ -63,18 +63,21 @@ pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result
         [(Signal::KILL, "SIGKILL", rounds), (Signal::STOP, "SIGSTOP", slow_rounds)]
     {
         println!("{name} to the leader:");
-        let ours = measure(mokv::start(MOKV, &binary::mokv(), data, false)?, signal, rounds)?;
+        let ours =
+            measure(mokv::start(MOKV, &binary::mokv(), data, TlsMode::Off)?, signal, rounds)?;
         let flags = ["--shards=2", "--auth-token-ttl=1h"];
         measure(
-            mokv::start_with(SECURE, &binary::mokv(), &flags, data, true)?,
+            mokv::start_with(SECURE, &binary::mokv(), &flags, data, TlsMode::On)?,
             signal,
             slow_rounds,
         )?;
         let theirs = match baseline {
-            Some(path) => {
-                measure(mokv::start("baseline", path.as_ref(), data, false)?, signal, rounds)?
-            }
-            None => measure(etcd::start(data, false)?, signal, slow_rounds)?,
+            Some(path) => measure(
+                mokv::start("baseline", path.as_ref(), data, TlsMode::Off)?,
+                signal,
+                rounds,
+            )?,
+            None => measure(etcd::start(data, TlsMode::Off)?, signal, slow_rounds)?,
         };
         println!("  ratio of the median pauses: {:.3}", ours.div_duration_f64(theirs));
     }

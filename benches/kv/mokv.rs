@@ -10,7 +10,7 @@ use mokv_test_support::grpc::RawGrpcResponse;
 use mokv_test_support::ports::free_ports;
 
 use crate::Result;
-use crate::store::{self, BenchStore};
+use crate::store::{self, BenchStore, TlsMode};
 
 /// Starts three members of `binary` with empty directories in `data`, and waits until all are
 /// voters. With TLS, they also accept plaintext, which the benchmark's control calls use.
@@ -18,7 +18,7 @@ pub(crate) fn start(
     name: &'static str,
     binary: &OsStr,
     data: &Path,
-    tls: bool,
+    tls: TlsMode,
 ) -> Result<BenchStore> {
     start_with(name, binary, &[], data, tls)
 }
@@ -29,10 +29,13 @@ pub(crate) fn start_with(
     binary: &OsStr,
     flags: &[&str],
     data: &Path,
-    tls: bool,
+    tls: TlsMode,
 ) -> Result<BenchStore> {
     store::empty_directory(data)?;
-    let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
+    let tls = match tls {
+        TlsMode::On => Some(certificates::local(&data.join("tls"))?),
+        TlsMode::Off => None,
+    };
     let ports = free_ports(9);
 
     let mut servers = Vec::new();

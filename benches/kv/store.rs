@@ -31,6 +31,13 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(3);
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Selects whether a cluster encrypts its connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TlsMode {
+    Off,
+    On,
+}
+
 /// A cluster under test: three servers, their leader, and the store-specific functions that call
 /// them. Dropping it kills the servers.
 pub(crate) struct BenchStore {

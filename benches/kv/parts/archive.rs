@@ -20,7 +20,7 @@ use crate::http2::{self, BenchEndpoint};
 use crate::keys::{self, CallWorkload};
 use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::number;
-use crate::store::{self, BenchStore};
+use crate::store::{self, BenchStore, TlsMode};
 
 pub(super) const PART: BenchPart = BenchPart {
     name: "archive",
@@ -152,7 +152,7 @@ fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
     let count = bench.options.keys.map_or(100_000, usize::from);
     let mut lines = Vec::new();
     for row in rows.iter().filter(|row| [SMALL, LARGE, OUTAGE].contains(&row.as_str())) {
-        let store = bench.start(MOKV, &[], false)?;
+        let store = bench.start(MOKV, &[], TlsMode::Off)?;
         let length = LOAD * bench.duration;
         let count = if row == LARGE { 10 * count } else { count };
         fill(&store, count)?;
@@ -217,7 +217,7 @@ fn fill(store: &BenchStore, count: usize) -> Result<()> {
 /// Archives at least `count` puts. Then restores a quarter, half and all of them, starting from the
 /// first, empty base backup.
 fn replay(bench: &mut BenchSession<'_>, count: usize) -> Result<()> {
-    let store = bench.start(MOKV, &[], false)?;
+    let store = bench.start(MOKV, &[], TlsMode::Off)?;
     let rate = 4.0 * PUTS_PER_SECOND;
     let archiver = ArchiverProcess::start(&store, &store.members.join(","), LIMIT * 100)?;
     let length = Duration::from_secs_f64(count as f64 / rate);

@@ -31,13 +31,13 @@ type PrepareRowFn = fn(&CommandFixture<'_>) -> Result<String>;
 /// The rows. `trips-auth-apply` must be the last, because it enables access control.
 const ROWS: [(&str, PrepareRowFn); 9] = [
     (DISK_ROW, |_| Ok("dev -- true".into())),
-    ("trips-import", |fixture| fixture.import(false)),
-    ("trips-undo", |fixture| fixture.undo(false)),
+    ("trips-import", |fixture| fixture.import(KeyLeases::None)),
+    ("trips-undo", |fixture| fixture.undo(KeyLeases::None)),
     ("trips-push", push),
-    ("trips-du", |fixture| fixture.fill(false).map(|()| "du --separator=:".into())),
-    ("trips-export-leases", |fixture| fixture.fill(true).map(|()| "export".into())),
-    ("trips-import-leases", |fixture| fixture.import(true)),
-    ("trips-undo-leases", |fixture| fixture.undo(true)),
+    ("trips-du", |fixture| fixture.fill(KeyLeases::None).map(|()| "du --separator=:".into())),
+    ("trips-export-leases", |fixture| fixture.fill(KeyLeases::OnePerKey).map(|()| "export".into())),
+    ("trips-import-leases", |fixture| fixture.import(KeyLeases::OnePerKey)),
+    ("trips-undo-leases", |fixture| fixture.undo(KeyLeases::OnePerKey)),
     ("trips-auth-apply", apply),
 ];
 /// The row that counts the large writes to the disk instead.
@@ -48,6 +48,13 @@ const DEFAULT_KEYS: usize = 30_000;
 /// The rows with leases have this many times fewer keys, each with its own lease.
 const KEYS_PER_LEASE: usize = 30;
 const USERS: usize = 20;
+
+/// Selects whether the keys of a row have leases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyLeases {
+    None,
+    OnePerKey,
+}
 
 struct CommandFixture<'a> {
     addr: &'a str,
@@ -123,24 +130,24 @@ fn succeed(command: &mut Command) -> Result<()> {
 }
 
 impl CommandFixture<'_> {
-    fn count(&self, has_leases: bool) -> usize {
-        if has_leases { self.keys / KEYS_PER_LEASE } else { self.keys }
+    fn count(&self, leases: KeyLeases) -> usize {
+        if leases == KeyLeases::OnePerKey { self.keys / KEYS_PER_LEASE } else { self.keys }
     }
 
     fn grant(&self) -> Result<()> {
         let grant = |id| LeaseGrantRequest { id: id as i64, ttl: 3_600 }.encode_to_vec();
-        let mut grants = (1..=self.count(true)).map(grant);
+        let mut grants = (1..=self.count(KeyLeases::OnePerKey)).map(grant);
         let granted =
             http2::call(self.addr, "/etcdserverpb.Lease/LeaseGrant", 64, |_, _| grants.next());
         load::block_on(Duration::ZERO, granted).map(drop)
     }
 
-    fn fill(&self, has_leases: bool) -> Result<()> {
+    fn fill(&self, leases: KeyLeases) -> Result<()> {
         let put = |key| PutRequest {
-            lease: if has_leases { 1 + key as i64 } else { 0 },
+            lease: if leases == KeyLeases::OnePerKey { 1 + key as i64 } else { 0 },
             ..keys::put(key)
         };
-        keys::put_all(self.addr, (0..self.count(has_leases)).map(put))
+        keys::put_all(self.addr, (0..self.count(leases)).map(put))
     }
 
     /// Deletes all keys, and returns the revision of the delete.
@@ -151,22 +158,22 @@ impl CommandFixture<'_> {
         Ok(store::decode::<DeleteRangeResponse>(&response)?.header.unwrap_or_default().revision)
     }
 
-    fn import(&self, has_leases: bool) -> Result<String> {
+    fn import(&self, leases: KeyLeases) -> Result<String> {
         let line = |key| {
             let mut line =
                 json!({"key": keys::name(key), "value": String::from_utf8_lossy(&keys::VALUE)});
-            if has_leases {
+            if leases == KeyLeases::OnePerKey {
                 line["lease"] = format!("{:x}", 1 + key).into();
                 line["ttl"] = 3_600.into();
             }
             format!("{line}\n")
         };
-        fs::write(self.dir.join("keys"), String::from_iter((0..self.count(has_leases)).map(line)))?;
+        fs::write(self.dir.join("keys"), String::from_iter((0..self.count(leases)).map(line)))?;
         Ok("import keys".into())
     }
 
-    fn undo(&self, has_leases: bool) -> Result<String> {
-        self.fill(has_leases)?;
+    fn undo(&self, leases: KeyLeases) -> Result<String> {
+        self.fill(leases)?;
         Ok(format!("undo --yes --revision={}", self.clear()?))
     }
 }

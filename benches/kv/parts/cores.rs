@@ -12,6 +12,7 @@ use crate::http2::{BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::CallWorkload;
 use crate::load::{self, LoadShape};
 use crate::report::{cell, number};
+use crate::store::TlsMode;
 use crate::watchers::{self, WATCH, WatcherGroup, watch};
 use crate::{Result, auth};
 
@@ -34,7 +35,7 @@ fn run(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
     let rows = ["gets", "delivered events"];
     for (variant, executors) in bench.round_order(&VARIANTS) {
         let mut caps = Vec::new();
-        let store = bench.start_filled(MOKV, &[variant], true)?;
+        let store = bench.start_filled(MOKV, &[variant], TlsMode::On)?;
         let mut leader = store.endpoints()?.swap_remove(0);
         load::block_on(bench.duration, async {
             auth::add_users(&leader).await?;

@@ -13,7 +13,7 @@ use super::{BenchPart, BenchSession, ETCD};
 use crate::keys::{self, COMPACT, RANGE};
 use crate::load::{self, micros_each};
 use crate::report::{cell, number};
-use crate::store::{self, BenchStore};
+use crate::store::{self, BenchStore, TlsMode};
 use crate::{Result, http2};
 
 pub(super) const PART: BenchPart =
@@ -48,7 +48,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         let flags = row.is_compacted_by_leader.then_some("--history-bytes=1Mi");
 
         for name in bench.round_order(&stores) {
-            let store = bench.start(name, flags.as_slice(), false)?;
+            let store = bench.start(name, flags.as_slice(), TlsMode::Off)?;
             let cpu_us = micros_each(measure(&store, row, count)?, count);
             bench.report.record(row.name, name, &[("cpu_us", cpu_us)]);
         }

@@ -6,6 +6,7 @@ use crate::Result;
 use crate::keys::CallWorkload::{self, Get, Put};
 use crate::load::LoadShape;
 use crate::report::cell;
+use crate::store::TlsMode;
 
 pub(super) const IO: BenchPart = BenchPart {
     name: "io",
@@ -94,7 +95,7 @@ impl FlagComparison {
         let variants = stores.iter().flat_map(|name| self.flags.map(|flag| (*name, flag)));
 
         for (name, flag) in bench.round_order(&Vec::from_iter(variants)) {
-            let store = bench.start_filled(name, &[flag], false)?;
+            let store = bench.start_filled(name, &[flag], TlsMode::Off)?;
             for row in &rows {
                 let figures: Vec<_> = match row.rate {
                     Some(rate) => row.load.measure_at(&store, rate, bench.duration)?.into(),

@@ -20,7 +20,7 @@ use crate::keys;
 use crate::keys::CallWorkload::{Get, Put};
 use crate::load::{self, LoadShape, WARM_UP_DIVISOR, micros_each};
 use crate::report::{cell, number};
-use crate::store::BenchStore;
+use crate::store::{BenchStore, TlsMode};
 
 pub(super) const PART: BenchPart = BenchPart { name: "ghz", rows: || LOADS.map(name).into(), run };
 
@@ -54,7 +54,7 @@ fn name(load: LoadShape) -> String {
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let loads = Vec::from_iter(LOADS.into_iter().filter(|load| names.contains(&name(*load))));
     for store_name in bench.round_order(&bench.measured()) {
-        let store = bench.start_filled(store_name, &[], false)?;
+        let store = bench.start_filled(store_name, &[], TlsMode::Off)?;
         for &load in &loads {
             let figures = measure(load, &store, LENGTH * bench.duration)
                 .map_err(|error| format!("{} on {store_name}: {error}", name(load)))?;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::{BenchPart, BenchSession, ETCD};
 use crate::keys::{self, VALUE};
 use crate::report::{cell, number};
-use crate::store::BenchStore;
+use crate::store::{BenchStore, TlsMode};
 use crate::{Result, store};
 
 pub(super) const IDLE: BenchPart =
@@ -17,7 +17,7 @@ pub(super) const RESTART: BenchPart =
 
 fn idle(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
     for name in bench.measured() {
-        let store = bench.start(name, &[], false)?;
+        let store = bench.start(name, &[], TlsMode::Off)?;
         // Wait until the gossip about the new members has ended.
         thread::sleep(2 * bench.duration);
         for _ in 0..bench.rounds {

@@ -30,6 +30,7 @@ use crate::http2::{self, BenchEndpoint, GrpcConnection, GrpcStream};
 use crate::keys::{self, COMPACT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
 use crate::report::{cell, number};
+use crate::store::TlsMode;
 use crate::watchers::WATCH;
 
 pub(super) const PART: BenchPart =
@@ -131,7 +132,7 @@ fn probe(
         return Err(format!("{name} keeps up with no cluster").into());
     }
 
-    let store = bench.start(name, &[MEMORY], false)?;
+    let store = bench.start(name, &[MEMORY], TlsMode::Off)?;
     let create = |kind: ObjectKind| load::block_on(duration, kind.create(&store.leader, nodes));
     let revisions = KINDS.into_iter().map(create).collect::<Result<Vec<_>>>()?;
     store.settle()?;

@@ -12,7 +12,7 @@ use crate::http2::{self, BenchEndpoint, GrpcConnection};
 use crate::keys::{self, CallWorkload, PUT, RANGE};
 use crate::load::{self, LoadShape};
 use crate::report::number;
-use crate::store::{self, BenchServer, BenchStore, POLL_INTERVAL};
+use crate::store::{self, BenchServer, BenchStore, POLL_INTERVAL, TlsMode};
 use crate::{Result, etcd};
 
 /// The number of overwritten values per key that remain in the history after a compaction.
@@ -116,7 +116,7 @@ impl LargeDataset {
         bench: &mut BenchSession<'_>,
         name: &'static str,
     ) -> Result<BenchStore> {
-        let store = bench.start(name, &[], false)?;
+        let store = bench.start(name, &[], TlsMode::Off)?;
         let began = Instant::now();
         self.fill(&store.leader)?;
         bench.report.record(&self.row, name, &[("fill_s", began.elapsed().as_secs_f64())]);

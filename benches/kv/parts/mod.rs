@@ -40,7 +40,7 @@ use serde_json::json;
 
 use crate::keys::{self, KEYS};
 use crate::report::FigureReport;
-use crate::store::{self, BenchStore};
+use crate::store::{self, BenchStore, TlsMode};
 use crate::{BenchOptions, Result, etcd, floor, machine, mokv};
 
 const MOKV: &str = "mökv";
@@ -239,7 +239,7 @@ impl<'a> BenchSession<'a> {
     }
 
     /// Starts a cluster of three empty members. `flags` apply only to mökv.
-    fn start(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<BenchStore> {
+    fn start(&self, name: &'static str, flags: &[&str], tls: TlsMode) -> Result<BenchStore> {
         self.start_in(if name == MOKV { "mokv" } else { name }, name, flags, tls)
     }
 
@@ -250,7 +250,7 @@ impl<'a> BenchSession<'a> {
         directory: &str,
         name: &'static str,
         flags: &[&str],
-        tls: bool,
+        tls: TlsMode,
     ) -> Result<BenchStore> {
         let data = self.data.join(directory);
         let store = match name {
@@ -296,7 +296,7 @@ impl<'a> BenchSession<'a> {
     }
 
     /// Starts three members, and gives them [`KEYS`] keys.
-    fn start_filled(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<BenchStore> {
+    fn start_filled(&self, name: &'static str, flags: &[&str], tls: TlsMode) -> Result<BenchStore> {
         let store = self.start(name, flags, tls)?;
         keys::fill(&store, KEYS)?;
         Ok(store)
@@ -313,7 +313,7 @@ impl<'a> BenchSession<'a> {
         let mut started: Vec<BenchStore> = Vec::new();
         for name in stores {
             started.iter_mut().for_each(BenchStore::pause);
-            started.push(self.start(name, &[], false)?);
+            started.push(self.start(name, &[], TlsMode::Off)?);
             prepare(self, &started[started.len() - 1])?;
         }
         for name in self.round_order(stores) {

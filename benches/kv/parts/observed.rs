@@ -9,6 +9,7 @@ use super::{BenchPart, BenchSession, MOKV};
 use crate::keys::CallWorkload;
 use crate::load::LoadShape;
 use crate::report::cell;
+use crate::store::TlsMode;
 use crate::{Result, store};
 
 pub(super) const PART: BenchPart =
@@ -55,7 +56,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
 
     for observer in bench.round_order(&observers) {
         let flags = Vec::from_iter((observer == ObserverKind::Audit).then_some(&*audit));
-        let store = bench.start_filled(MOKV, &flags, false)?;
+        let store = bench.start_filled(MOKV, &flags, TlsMode::Off)?;
         for row in
             rows.iter().filter(|row| observer == ObserverKind::Plain || observer == row.observer)
         {

@@ -9,7 +9,7 @@ use mokv_client::{Client, Options};
 use super::{BASELINE, BenchPart, BenchSession, MOKV};
 use crate::keys::{self, CallWorkload, KEYS};
 use crate::report::cell;
-use crate::store::{self, BenchStore};
+use crate::store::{self, BenchStore, TlsMode};
 use crate::valkey::ValkeyCluster;
 use crate::{Result, link, load};
 
@@ -72,7 +72,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         }
 
         let store =
-            bench.start_filled(if variant == UNARY { MOKV } else { variant }, &[], false)?;
+            bench.start_filled(if variant == UNARY { MOKV } else { variant }, &[], TlsMode::Off)?;
         for row in &rows {
             store.settle()?;
             let measuring = row.measure(&store, variant != UNARY, bench.duration);

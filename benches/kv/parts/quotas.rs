@@ -15,7 +15,7 @@ use crate::http2::{BenchEndpoint, GrpcConnection};
 use crate::keys::{self, CallWorkload, KEYS, PAYLOAD_BYTES, PUT};
 use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::{cell, number};
-use crate::store::BenchStore;
+use crate::store::{BenchStore, TlsMode};
 use crate::{Result, store};
 
 pub(super) const PART: BenchPart =
@@ -48,7 +48,7 @@ fn request(prefix: &str, quota_bytes: u64) -> Vec<u8> {
 fn puts(bench: &mut BenchSession<'_>) -> Result<()> {
     let load = LoadShape::new(CallWorkload::Put, 24, 40);
     for name in bench.round_order(&bench.measured()) {
-        let store = bench.start_filled(name, &[], false)?;
+        let store = bench.start_filled(name, &[], TlsMode::Off)?;
         for first in (0..KEYS).step_by(KEYS / QUOTAS).filter(|_| name == MOKV) {
             set(&store.leader, &keys::name(first)[..PREFIX_DIGITS], AMPLE_BYTES)?;
         }
@@ -66,7 +66,7 @@ fn puts(bench: &mut BenchSession<'_>) -> Result<()> {
 /// Sets a quota on all keys, with a longer prefix in each round. Fails if that causes an election.
 fn new_quota(bench: &mut BenchSession<'_>) -> Result<()> {
     let count = bench.options.keys.map_or(10_000_000, usize::from);
-    let store = bench.start(MOKV, &[], false)?;
+    let store = bench.start(MOKV, &[], TlsMode::Off)?;
     keys::fill(&store, count)?;
 
     let shared_digits = keys::name(count - 1).bytes().take_while(|digit| *digit == b'0').count();

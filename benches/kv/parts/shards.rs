@@ -32,20 +32,20 @@ use crate::keys::CallWorkload::{
 use crate::keys::{self, KEYS, LIST_KEYS, OBJECTS, PIPELINE};
 use crate::load::{self, LoadShape, micros_each};
 use crate::report::cell;
-use crate::store::{self, BenchStore};
+use crate::store::{self, BenchStore, TlsMode};
 use crate::watchers::{self, WATCH, WatcherGroup, watch};
 use crate::{Result, auth};
 
 pub(super) const PART: BenchPart = BenchPart {
     name: "shards",
-    rows: || ROWS.map(|row| row.name(false)).into(),
-    run: |bench, names| run(bench, names, false),
+    rows: || ROWS.map(|row| row.name(TlsMode::Off)).into(),
+    run: |bench, names| run(bench, names, TlsMode::Off),
 };
 
 pub(super) const SECURE: BenchPart = BenchPart {
     name: "secure-shards",
-    rows: || ROWS.map(|row| row.name(true)).into(),
-    run: |bench, names| run(bench, names, true),
+    rows: || ROWS.map(|row| row.name(TlsMode::On)).into(),
+    run: |bench, names| run(bench, names, TlsMode::On),
 };
 
 /// Reads come first, so that all variants have the same history for them. Large puts come last,
@@ -128,21 +128,21 @@ struct LeaderSample {
     leader_cpu: Duration,
 }
 
-fn run(bench: &mut BenchSession<'_>, names: &[String], is_secure: bool) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String], tls: TlsMode) -> Result<()> {
     let mut stores = bench.measured();
-    stores.retain(|store| !is_secure || *store != ETCD);
+    stores.retain(|store| tls == TlsMode::Off || *store != ETCD);
     let mut variants = Vec::new();
     for &store in &stores {
         for &executors in if store == ETCD { &EXECUTORS[..1] } else { &EXECUTORS } {
-            variants.push(ClusterVariant::start(bench, store, executors, is_secure)?);
+            variants.push(ClusterVariant::start(bench, store, executors, tls)?);
         }
     }
 
     // This benchmark has many rows and variants, so its measurements are shorter.
     let duration = bench.duration.mul_f64(0.6);
     let mut lines = Vec::new();
-    for row in ROWS.into_iter().filter(|row| names.contains(&row.name(is_secure))) {
-        let name = row.name(is_secure);
+    for row in ROWS.into_iter().filter(|row| names.contains(&row.name(tls))) {
+        let name = row.name(tls);
         if row.traffic.writes() {
             // Run one unrecorded round. It fills the history, and makes the first recorded round
             // begin just after a snapshot.
@@ -163,7 +163,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String], is_secure: bool) -> Resul
 
     let title = format!(
         "CPU time of an operation at the leader{}, by executors, in rounds of {duration:?}, or for writes from snapshot to snapshot{}:",
-        if is_secure { " with TLS and a user" } else { "" },
+        if tls == TlsMode::On { " with TLS and a user" } else { "" },
         if stores.contains(&BASELINE) { ", mökv / baseline" } else { "" },
     );
     let header = "operation | 1: first executor, µs | 1: leader, µs | 1: a second | \
@@ -200,8 +200,8 @@ impl ShardRow {
         ShardRow { suffix, title, traffic }
     }
 
-    fn name(self, is_secure: bool) -> String {
-        format!("{}shards-{}", if is_secure { "secure-" } else { "" }, self.suffix)
+    fn name(self, tls: TlsMode) -> String {
+        format!("{}shards-{}", if tls == TlsMode::On { "secure-" } else { "" }, self.suffix)
     }
 }
 
@@ -223,17 +223,17 @@ impl ClusterVariant {
         bench: &BenchSession<'_>,
         store: &'static str,
         executors: usize,
-        is_secure: bool,
+        tls: TlsMode,
     ) -> Result<ClusterVariant> {
         let name = variant_name(store, executors);
         let flags =
             [&format!("--shards={executors}"), "--auth-token-ttl=1h", "--history-bytes=16MiB"];
-        let store = bench.start_in(&name, store, &flags, is_secure)?;
+        let store = bench.start_in(&name, store, &flags, tls)?;
         keys::fill(&store, KEYS)?;
         keys::fill_objects(&store)?;
 
         let mut leader = store.endpoints()?.swap_remove(0);
-        if is_secure {
+        if tls == TlsMode::On {
             load::block_on(Duration::ZERO, async {
                 auth::add_users(&leader).await?;
                 auth::enable(slice::from_mut(&mut leader)).await

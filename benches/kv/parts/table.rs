@@ -13,6 +13,7 @@ use crate::Result;
 use crate::keys::CallWorkload::{self, ApiGet, ApiSet, Get, LargePut, MixedPut, Page, Put, Update};
 use crate::load::LoadShape;
 use crate::report::{cell, number};
+use crate::store::TlsMode;
 
 pub(super) const PART: BenchPart =
     BenchPart { name: "table", rows: || ROWS.map(ThroughputRow::name).into(), run };
@@ -30,8 +31,8 @@ const ROWS: [ThroughputRow; 16] = [
     ThroughputRow::new(Get, 1, 1),
     ThroughputRow::new(Update, 24, 40),
     ThroughputRow::new(Page, 24, 40),
-    ThroughputRow { tls: true, ..ThroughputRow::new(Put, 24, 40) },
-    ThroughputRow { tls: true, ..ThroughputRow::new(Get, 24, 40) },
+    ThroughputRow { tls: TlsMode::On, ..ThroughputRow::new(Put, 24, 40) },
+    ThroughputRow { tls: TlsMode::On, ..ThroughputRow::new(Get, 24, 40) },
     ThroughputRow::new(ApiSet, 24, 40),
     ThroughputRow::new(ApiGet, 24, 40),
 ];
@@ -43,18 +44,18 @@ const LARGE_VOLUME_BYTES: usize = 400_000_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ThroughputRow {
     load: LoadShape,
-    tls: bool,
+    tls: TlsMode,
 }
 
 impl ThroughputRow {
     const fn new(workload: CallWorkload, connections: usize, calls: usize) -> ThroughputRow {
-        ThroughputRow { load: LoadShape::new(workload, connections, calls), tls: false }
+        ThroughputRow { load: LoadShape::new(workload, connections, calls), tls: TlsMode::Off }
     }
 
     const fn large(workload: CallWorkload) -> ThroughputRow {
         ThroughputRow {
             load: LoadShape { keys: 10_000, ..LoadShape::new(workload, 3, 64) },
-            tls: false,
+            tls: TlsMode::Off,
         }
     }
 
@@ -71,7 +72,7 @@ impl ThroughputRow {
             ApiGet => ("api-get", "`api.KV/Get`"),
             other => unreachable!("no row has {other:?}"),
         };
-        let (prefix, suffix) = if self.tls { ("tls-", ", TLS") } else { ("", "") };
+        let (prefix, suffix) = if self.tls == TlsMode::On { ("tls-", ", TLS") } else { ("", "") };
         (format!("{prefix}{name}-{}", self.load), format!("{title} {}{suffix}", self.load))
     }
 
@@ -94,7 +95,7 @@ impl ThroughputRow {
 fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let selected: Vec<_> =
         ROWS.into_iter().filter(|candidate| names.contains(&candidate.name())).collect();
-    for tls in [false, true] {
+    for tls in [TlsMode::Off, TlsMode::On] {
         for store in bench.round_order(&bench.measured()) {
             let mut rows: Vec<_> = ROWS.into();
             rows.retain(|row| {
@@ -116,7 +117,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
 fn measure(
     bench: &mut BenchSession<'_>,
     name: &'static str,
-    tls: bool,
+    tls: TlsMode,
     rows: &[ThroughputRow],
 ) -> Result<()> {
     let store = bench.start_filled(name, &[], tls)?;
@@ -160,7 +161,10 @@ fn show(bench: &mut BenchSession<'_>, rows: &[ThroughputRow]) -> Result<()> {
             number(cpu[0] / cpu[1]),
             number(cpu[2] / cpu[0]),
         ]);
-        if !row.tls && matches!(row.load.workload, Put | LargePut | Get) && !bench.options.alone {
+        if row.tls == TlsMode::Off
+            && matches!(row.load.workload, Put | LargePut | Get)
+            && !bench.options.alone
+        {
             bars.push((row.names().1, [rate[0] / rate[plotted], cpu[plotted] / cpu[0]]));
         }
     }
