@@ -225,7 +225,7 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`] when the key has no value.
     pub async fn get(&self, key: impl Into<String>) -> Result<Value, Error> {
-        self.read_key(key.into(), false).await
+        self.read_key(GetRequest { key: key.into(), stale: false }).await
     }
 
     /// Reads one key from the local state of any member, which may be arbitrarily stale. Needs no
@@ -234,7 +234,7 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`] when the key has no value on that member.
     pub async fn get_stale(&self, key: impl Into<String>) -> Result<Value, Error> {
-        self.read_key(key.into(), true).await
+        self.read_key(GetRequest { key: key.into(), stale: true }).await
     }
 
     /// Writes one key and returns the write's revision.
@@ -474,13 +474,12 @@ impl Client {
         Ok(())
     }
 
-    async fn read_key(&self, key: String, stale: bool) -> Result<Value, Error> {
-        let request = GetRequest { key, stale };
+    async fn read_key(&self, request: GetRequest) -> Result<Value, Error> {
         if let Some(reply) = self.send_native(CallKind::Read, &request).await? {
             return Ok(Value { value: reply.value, revision: reply.revision });
         }
 
-        let range = RangeRequest { serializable: stale, ..RangeRequest::new(request.key) };
+        let range = RangeRequest { serializable: request.stale, ..RangeRequest::new(request.key) };
         let pair = Box::pin(self.range(range)).await?.kvs.pop().ok_or(Error::NotFound)?;
         Ok(Value { revision: pair.revision(), value: pair.value })
     }

@@ -198,7 +198,11 @@ fn start_metrics(
     addr: Option<std::net::SocketAddr>,
     shared: &Arc<SharedServerState>,
 ) -> Result<Arc<Metrics>, ServeError> {
-    let metrics = Arc::new(Metrics::new(&settings.data_dir, settings.etcd_monitoring));
+    let metrics = Arc::new(if settings.etcd_monitoring {
+        Metrics::with_etcd_series(&settings.data_dir)
+    } else {
+        Metrics::new(&settings.data_dir)
+    });
     if let Some(addr) = addr {
         metrics::serve(Arc::clone(&metrics), Arc::clone(shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;

@@ -125,15 +125,23 @@ impl TransferMonitor {
             .then(|| format!("{addr} did not answer a request of {bytes} bytes; {REMEDY}"))
     }
 
-    fn record_arrival(&self, is_receiving: bool) {
+    fn record_arrival(&self, kind: ArrivalKind) {
         let mut progress = self.lock();
         progress.last_arrival = Some(Instant::now());
-        progress.is_receiving = is_receiving;
+        progress.is_receiving = kind == ArrivalKind::Data;
     }
 
     fn lock(&self) -> MutexGuard<'_, TransferProgress> {
         self.0.lock().expect("no code panics while it holds a transfer's lock")
     }
+}
+
+/// The part of a response that has arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ArrivalKind {
+    /// The headers or the trailers.
+    Metadata,
+    Data,
 }
 
 /// A gRPC channel for one attempt, which records the arrival of response data. Clones record in the
@@ -182,7 +190,7 @@ impl Future for MonitoredResponse<transport::channel::ResponseFuture> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let response = ready!(Pin::new(&mut self.inner).poll(cx))?;
-        self.transfer.record_arrival(false);
+        self.transfer.record_arrival(ArrivalKind::Metadata);
         Poll::Ready(Ok(
             response.map(|inner| MonitoredResponse { inner, transfer: self.transfer.clone() })
         ))
@@ -199,7 +207,8 @@ impl Body for MonitoredResponse<tonic::body::Body> {
     ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         if let Some(Ok(frame)) = &frame {
-            self.transfer.record_arrival(frame.is_data());
+            let kind = if frame.is_data() { ArrivalKind::Data } else { ArrivalKind::Metadata };
+            self.transfer.record_arrival(kind);
         }
         Poll::Ready(frame)
     }

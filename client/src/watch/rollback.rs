@@ -62,9 +62,16 @@ impl RollbackDetector {
         revision: i64,
     ) -> Result<bool, Status> {
         Ok(revision >= self.revision.load(Relaxed)
-            && may_have_change(member, self.last_put.as_ref(), true).await?
-            && may_have_change(member, self.last_delete.as_ref(), false).await?)
+            && may_have_change(member, self.last_put.as_ref(), SeenChangeKind::Put).await?
+            && may_have_change(member, self.last_delete.as_ref(), SeenChangeKind::Delete).await?)
     }
+}
+
+/// The kind of a change that a watch has delivered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SeenChangeKind {
+    Put,
+    Delete,
 }
 
 /// Reads the key of `change` at the revision of that change. Returns false if the result
@@ -72,14 +79,14 @@ impl RollbackDetector {
 async fn may_have_change(
     member: &CallAttempt,
     change: Option<&KeyValue>,
-    is_put: bool,
+    kind: SeenChangeKind,
 ) -> Result<bool, Status> {
     let Some(change) = change else { return Ok(true) };
     let read = RangeRequest::new(change.key.clone()).at_revision(change.revision());
     let read = member.request(RangeRequest { keys_only: change.value.is_empty(), ..read });
     match etcd_kv_client(member.channel.clone()).range(read).await {
         Ok(response) => Ok(response.get_ref().kvs.first().map(copy_for_comparison).as_ref()
-            == is_put.then_some(change)),
+            == (kind == SeenChangeKind::Put).then_some(change)),
         // The revision is compacted, so it cannot be checked. `etcd grpc-proxy` drops the code of
         // that error and keeps only its text.
         Err(status)

@@ -18,6 +18,15 @@ use std::task::Waker;
 
 use crate::service::{BudgetPermit, CallEnvelope, CallId, CallInput, CallOutput};
 
+/// Says whether the client got the last response of a call that is being closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LastResponse {
+    /// The response was sent.
+    Sent,
+    /// The call failed or was cancelled before that.
+    NotSent,
+}
+
 /// The interface through which the connections of one executor reach the service.
 pub trait ServiceBackend: 'static {
     /// Passes an input of a call to the service. Never blocks. The service may deliver outputs
@@ -30,9 +39,13 @@ pub trait ServiceBackend: 'static {
     /// Closes a call, so that its remaining outputs are discarded. If the service has not ended the
     /// call yet, sends it [`CallInput::Close`] if the client got the last response, and
     /// [`CallInput::Cancel`] otherwise.
-    fn close(&self, call: Option<CallId>, is_response_sent: bool) {
+    fn close(&self, call: Option<CallId>, last_response: LastResponse) {
         if let Some(id) = call.filter(|id| self.router().close(*id)) {
-            self.send(id, if is_response_sent { CallInput::Close } else { CallInput::Cancel });
+            let input = match last_response {
+                LastResponse::Sent => CallInput::Close,
+                LastResponse::NotSent => CallInput::Cancel,
+            };
+            self.send(id, input);
         }
     }
 
@@ -220,7 +233,7 @@ mod tests {
             backend.1.borrow_mut().push_back((call, CallOutput::Receive));
         }
 
-        backend.close(Some(open()), false);
+        backend.close(Some(open()), LastResponse::NotSent);
         assert_eq!(inbox.outstanding_calls(), 0);
     }
 }

@@ -36,6 +36,14 @@ pub(super) trait RequestBody {
     fn release(&mut self, bytes: usize, ahead_bytes: usize);
 }
 
+/// Says whether a body follows the headers of a response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BodyPresence {
+    Follows,
+    /// The headers are the complete response.
+    Absent,
+}
+
 /// Sends one response.
 pub(super) trait HttpResponder: Sized {
     type Body: RequestBody;
@@ -44,8 +52,8 @@ pub(super) trait HttpResponder: Sized {
     /// because HTTP/1 carries no gRPC.
     fn frame_each_message(&mut self) {}
 
-    /// Queues the response headers. If `is_end` is true, the response has no body and is complete.
-    fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), AbortReason>;
+    /// Queues the response headers.
+    fn begin(&mut self, head: Response<()>, body: BodyPresence) -> Result<(), AbortReason>;
 
     /// Returns true if the client's flow-control window allows sending `bytes` now.
     fn has_window_for(&mut self, bytes: usize) -> bool;
@@ -73,7 +81,8 @@ pub(super) trait HttpResponder: Sized {
     /// Sends a whole response that is small or static.
     fn reply(mut self, response: Response<Bytes>) -> Result<(), AbortReason> {
         let (head, body) = response.into_parts();
-        self.begin(Response::from_parts(head, ()), body.is_empty())?;
+        let presence = if body.is_empty() { BodyPresence::Absent } else { BodyPresence::Follows };
+        self.begin(Response::from_parts(head, ()), presence)?;
         if body.is_empty() { Ok(()) } else { self.end(body, None) }
     }
 }

@@ -60,7 +60,7 @@ mod timeout;
 pub const ALPN: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
 pub use accept::{ClientAcceptor, IncomingConnections};
-pub use backend::{OutputRouter, ServiceBackend};
+pub use backend::{LastResponse, OutputRouter, ServiceBackend};
 pub use listen::serve;
 pub use observe::{CallEnd, CallObserver};
 pub use port::{ListenerServices, PortConfig, SharedUsageCounters};

@@ -6,8 +6,16 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 
 use super::codec::ResponseEncoder;
-use super::exchange::{AbortReason, HttpResponder};
+use super::exchange::{AbortReason, BodyPresence, HttpResponder};
 use crate::service::{ErrorStatus, Response};
+
+/// The position of a response among the responses of its call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ResponsePosition {
+    /// More responses may follow.
+    Intermediate,
+    Last,
+}
 
 /// Encodes and sends the response of one call, subject to flow control, and measures how long the
 /// client has stalled.
@@ -42,13 +50,14 @@ impl<R: HttpResponder> ResponseWriter<R> {
     }
 
     /// Encodes `response`, if any, and sends as much as the client's window allows. Returns `Ready`
-    /// when nothing is left to send. `is_last` is true if no other response follows.
+    /// when nothing is left to send.
     pub(super) fn poll_send(
         &mut self,
         response: Option<Response>,
-        is_last: bool,
+        position: ResponsePosition,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), AbortReason>> {
+        let is_last = position == ResponsePosition::Last;
         if let Some(response) = response {
             self.encoder.push(response, &mut self.pending_chunks);
         }
@@ -66,7 +75,7 @@ impl<R: HttpResponder> ResponseWriter<R> {
                 let is_whole = is_last && self.encoder.is_empty();
                 let content_length =
                     is_whole.then(|| self.pending_chunks.iter().map(Bytes::len).sum());
-                self.responder.begin(self.encoder.head(content_length), false)?;
+                self.responder.begin(self.encoder.head(content_length), BodyPresence::Follows)?;
                 self.has_sent_head = true;
             }
 

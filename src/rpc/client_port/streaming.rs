@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use super::body::{BodyReader, RequestBudgets};
 use super::exchange::{AbortReason, HttpResponder};
-use super::response_writer::ResponseWriter;
+use super::response_writer::{ResponsePosition, ResponseWriter};
 use crate::service::{BudgetPermit, CallInput, Method, Response};
 
 /// The state of a response that is sent in several steps, and of the request stream if the call is
@@ -75,11 +75,11 @@ impl<R: HttpResponder> StreamingResponse<R> {
             return Poll::Pending;
         }
 
-        ready!(self.writer.poll_send(
-            self.response.take(),
-            self.next_step == NextStep::Finish,
-            cx
-        ))?;
+        let position = match self.next_step {
+            NextStep::Finish => ResponsePosition::Last,
+            NextStep::Wait | NextStep::Credit => ResponsePosition::Intermediate,
+        };
+        ready!(self.writer.poll_send(self.response.take(), position, cx))?;
         self.buffer_permit.charge(0);
 
         match std::mem::replace(&mut self.next_step, NextStep::Wait) {

@@ -50,9 +50,14 @@ pub(in crate::server) struct DetectedCorruption {
 }
 
 impl DetectedCorruption {
-    /// Creates a report without advice for the operator.
-    pub(in crate::server) fn new(is_on_disk: bool, finding: String) -> DetectedCorruption {
-        DetectedCorruption { is_on_disk, text: finding.clone(), finding }
+    /// Creates a report of corrupt files, without advice for the operator.
+    pub(in crate::server) fn on_disk(finding: String) -> DetectedCorruption {
+        DetectedCorruption { is_on_disk: true, text: finding.clone(), finding }
+    }
+
+    /// Creates a report of a store that differs from a majority's, without advice for the operator.
+    pub(in crate::server) fn in_memory(finding: String) -> DetectedCorruption {
+        DetectedCorruption { is_on_disk: false, text: finding.clone(), finding }
     }
 
     pub(in crate::server) fn from_file_error(error: &RecoveryError) -> DetectedCorruption {

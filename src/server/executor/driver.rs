@@ -317,11 +317,11 @@ impl ReplicaDriver {
             ReplicaAction::Fail(error) => fail_stop::disk_failed(&error),
             ReplicaAction::StoreDiverged(index) => {
                 let finding = format!("the store differs from a majority's at entry {index}");
-                self.heal(&DetectedCorruption::new(false, finding))
+                self.heal(&DetectedCorruption::in_memory(finding))
             }
             ReplicaAction::LostEntries { commit, last } => {
                 let finding = format!("the log ends at entry {last}, but it had entry {commit}");
-                self.heal(&DetectedCorruption::new(true, finding))
+                self.heal(&DetectedCorruption::on_disk(finding))
             }
             ReplicaAction::WriteEtcdGuard => {
                 startup::write_etcd_guard(&mut self.files.clone(), self.member_dir)

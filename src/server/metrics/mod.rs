@@ -46,13 +46,21 @@ pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 /// generated from them.
 #[must_use]
 pub fn all_metrics() -> Vec<Box<dyn Collector>> {
-    Metrics::new(Path::new(""), false).into_collectors()
+    Metrics::new(Path::new("")).into_collectors()
 }
 
 impl Metrics {
     /// Creates the metrics of a server whose data is in `data_dir`.
-    pub(super) fn new(data_dir: &Path, has_etcd_series: bool) -> Metrics {
-        let etcd = has_etcd_series.then(EtcdMetrics::new);
+    pub(super) fn new(data_dir: &Path) -> Metrics {
+        Metrics::create(data_dir, None)
+    }
+
+    /// Like `new`, but also exports the series with etcd's names.
+    pub(super) fn with_etcd_series(data_dir: &Path) -> Metrics {
+        Metrics::create(data_dir, Some(EtcdMetrics::new()))
+    }
+
+    fn create(data_dir: &Path, etcd: Option<EtcdMetrics>) -> Metrics {
         let metrics = Metrics::register(data_dir.to_owned(), Default::default(), etcd);
         metrics.mokv_build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         metrics.set_start_time();
@@ -113,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_new_server_has_every_kind_of_metric_with_its_help() {
-        let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
+        let metrics = Arc::new(Metrics::new(&std::env::temp_dir()));
         RpcCounters::new(&metrics).publish();
         let text = metrics.text().expect("all metrics have values");
         for name in [

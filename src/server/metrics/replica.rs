@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn the_term_at_startup_is_not_counted_as_an_election() {
-        let metrics = Metrics::new(&std::env::temp_dir(), false);
+        let metrics = Metrics::new(&std::env::temp_dir());
         for term in [7, 7, 8, 10] {
             metrics.observe_term(term);
         }

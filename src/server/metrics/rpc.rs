@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn the_counts_of_all_executors_are_summed() {
-        let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
+        let metrics = Arc::new(Metrics::new(&std::env::temp_dir()));
         let one = RpcCounters::new(&metrics);
         let two = RpcCounters::new(&metrics);
         for counters in [&one, &two, &two] {
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn the_traffic_has_the_calls_of_keys_by_duration() {
-        let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
+        let metrics = Arc::new(Metrics::new(&std::env::temp_dir()));
         let counters = RpcCounters::new(&metrics);
         for (method, ms) in
             [(Method::Set, 2), (Method::Txn, 2), (Method::Range, 60_000), (Method::Overview, 2)]

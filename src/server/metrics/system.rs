@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_process_has_used_memory_files_and_time() {
-        let metrics = Metrics::new(&std::env::temp_dir(), false);
+        let metrics = Metrics::new(&std::env::temp_dir());
         metrics.measure_system();
         let before = metrics.process_cpu_seconds_total.get();
         metrics.measure_system();
@@ -101,7 +101,7 @@ mod tests {
     fn open_files_are_counted_without_listing_them() {
         const FILES: usize = 200;
         skip::unless!(skip::succeeds("Linux 6.2", "test -s /proc/self/fd"));
-        let metrics = Metrics::new(&std::env::temp_dir(), false);
+        let metrics = Metrics::new(&std::env::temp_dir());
         let files = Vec::from_iter((0..FILES).map(|_| fs::File::open("/dev/null").unwrap()));
 
         // Listing the directory would allocate a name for each entry, so few allocations prove that

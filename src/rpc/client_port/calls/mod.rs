@@ -28,7 +28,7 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use http::request::Parts;
 
-use super::backend::{OutputInbox, ServiceBackend};
+use super::backend::{LastResponse, OutputInbox, ServiceBackend};
 use super::body::{BodyReader, RequestBudgets};
 use super::call::{OpenCall, ReceivingCall, SendingCall, WaitingCall};
 use super::call_memory::CallMemory;
@@ -163,9 +163,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
 
     /// Returns the state by which the connection is ranked for eviction and checked for idleness.
     pub(super) fn usage(&self, is_established: bool) -> ConnectionUsage {
-        let is_busy =
-            !self.receiving.is_empty() || !self.waiting.is_empty() || !self.sending.is_empty();
-        ConnectionUsage { is_established, is_busy, last_used: self.last_used }
+        ConnectionUsage { is_established, is_busy: self.is_busy(), last_used: self.last_used }
+    }
+
+    /// Returns true if any call is open.
+    pub(super) fn is_busy(&self) -> bool {
+        !self.receiving.is_empty() || !self.waiting.is_empty() || !self.sending.is_empty()
     }
 
     /// Returns the earliest deadline of all calls.
@@ -521,18 +524,20 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
 
     /// Closes a call that was removed from its map, and reports its end to the metrics.
     fn end(&mut self, call: &OpenCall, end: CallEnd) {
-        self.close(call, end == CallEnd::Succeeded);
+        let last_response =
+            if end == CallEnd::Succeeded { LastResponse::Sent } else { LastResponse::NotSent };
+        self.close(call, last_response);
         self.last_used = self.now;
         self.port.observer.call_ended(call.options.method, end, self.now - call.started_at);
     }
 
     /// Removes the deadline of a call, and notifies the service unless the service has already
     /// ended the call.
-    fn close(&mut self, call: &OpenCall, is_response_sent: bool) {
+    fn close(&mut self, call: &OpenCall, last_response: LastResponse) {
         if let Some(deadline) = call.deadline {
             self.deadlines.remove(&(deadline, call.token));
         }
-        self.port.backend.close(call.id, is_response_sent);
+        self.port.backend.close(call.id, last_response);
     }
 }
 

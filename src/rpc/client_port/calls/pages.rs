@@ -7,9 +7,9 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use super::ConnectionCalls;
-use crate::rpc::client_port::backend::ServiceBackend;
+use crate::rpc::client_port::backend::{LastResponse, ServiceBackend};
 use crate::rpc::client_port::call::{OpenCall, WaitingCall};
-use crate::rpc::client_port::exchange::HttpResponder;
+use crate::rpc::client_port::exchange::{BodyPresence, HttpResponder};
 use crate::rpc::client_port::observe::CallEnd;
 use crate::rpc::client_port::reply;
 use crate::rpc::client_port::route::CallOptions;
@@ -39,7 +39,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         };
 
         // Each check is a separate call for the service, with a new token and its own deadline.
-        self.close(&call, true);
+        self.close(&call, LastResponse::Sent);
         let timeout = Some(Duration::from_millis(HealthPage::TIMEOUT_MS));
         call.page = Some(page);
         call.options = CallOptions { timeout, requires_leader, ..CallOptions::PAGE };
@@ -51,10 +51,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
     /// Starts the response to `/metrics`. The text can be large, so it is sent with flow control.
     pub(super) fn send_metrics(&mut self, call: OpenCall, mut responder: R) {
         let text = Bytes::from(self.port.observer.metrics_text());
-        if responder
-            .begin(reply::head(StatusCode::OK, reply::METRICS, Some(text.len())), false)
-            .is_err()
-        {
+        let head = reply::head(StatusCode::OK, reply::METRICS, Some(text.len()));
+        if responder.begin(head, BodyPresence::Follows).is_err() {
             return self.end(&call, CallEnd::Cancelled);
         }
 

@@ -28,11 +28,12 @@ use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::{ConnectionCalls, RESPONSE_BUFFER_BYTES};
-use crate::rpc::client_port::backend::ServiceBackend;
+use crate::rpc::client_port::backend::{LastResponse, ServiceBackend};
 use crate::rpc::client_port::call::{OpenCall, SendingCall};
 use crate::rpc::client_port::exchange::{AbortReason, HttpResponder};
 use crate::rpc::client_port::grpc::{self, framing};
 use crate::rpc::client_port::observe::CallEnd;
+use crate::rpc::client_port::response_writer::ResponsePosition;
 use crate::rpc::client_port::route::CallOptions;
 use crate::rpc::client_port::streaming::NextStep;
 use crate::service::pipeline::{PipelinedCall, last_message, put_result, take_call};
@@ -389,7 +390,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             self.deadlines.remove(&(deadline, token));
         }
         if result.is_err() {
-            self.port.backend.close(call.id, false);
+            self.port.backend.close(call.id, LastResponse::NotSent);
         }
 
         // Queue the result for encoding, unless it is already queued or encoded.
@@ -419,7 +420,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
     ) -> Poll<Result<(), AbortReason>> {
         let mut sent_bytes = 0;
         loop {
-            ready!(streaming.writer.poll_send(streaming.response.take(), false, cx))?;
+            let response = streaming.response.take();
+            ready!(streaming.writer.poll_send(response, ResponsePosition::Intermediate, cx))?;
 
             // All encoded results have been sent, so their calls end.
             let sent = std::mem::take(&mut self.pipeline(call.token).encoded);

@@ -10,7 +10,7 @@ use crate::rpc::client_port::backend::ServiceBackend;
 use crate::rpc::client_port::body::BodyReader;
 use crate::rpc::client_port::call::{OpenCall, SendingCall};
 use crate::rpc::client_port::codec::{BodyCodec, ResponseEncoder};
-use crate::rpc::client_port::exchange::{AbortReason, HttpResponder};
+use crate::rpc::client_port::exchange::{AbortReason, BodyPresence, HttpResponder};
 use crate::rpc::client_port::grpc::framing::{PREFIX_BYTES, put_prefix};
 use crate::rpc::client_port::grpc::{self, GrpcDialect};
 use crate::rpc::client_port::observe::CallEnd;
@@ -27,7 +27,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             && matches!(call.options.codec, BodyCodec::Grpc { .. })
             && call.options.method.row().shape == CallShape::Unary
         {
-            if responder.begin(grpc::head(), false).is_err() {
+            if responder.begin(grpc::head(), BodyPresence::Follows).is_err() {
                 return self.end(&call, CallEnd::Cancelled);
             }
             has_begun = true;

@@ -24,7 +24,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::backend::ServiceBackend;
 use super::calls::ConnectionCalls;
 use super::connection::{ConnectionEnd, HttpTransport};
-use super::exchange::{AbortReason, HttpResponder, RequestBody};
+use super::exchange::{AbortReason, BodyPresence, HttpResponder, RequestBody};
 use super::slots::ConnectionUsage;
 use crate::rpc::stream::MaybeTlsStream;
 use crate::service::{ClientLimits, Error};
@@ -238,9 +238,9 @@ impl QueueResponder {
 impl HttpResponder for QueueResponder {
     type Body = WindowedBody;
 
-    fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), AbortReason> {
+    fn begin(&mut self, head: Response<()>, body: BodyPresence) -> Result<(), AbortReason> {
         self.queue.head.set(Some(head));
-        self.queue.is_complete.set(is_end);
+        self.queue.is_complete.set(body == BodyPresence::Absent);
         self.connection_waker.wake_by_ref();
         Ok(())
     }

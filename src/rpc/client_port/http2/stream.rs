@@ -15,7 +15,7 @@ use http::{HeaderMap, Response};
 use super::linger::LingeringStreams;
 use super::messages::{FrameSplitter, MessageSender, poll_capacity};
 use super::windows::{MAX_GRANT_BYTES, StreamWindow};
-use crate::rpc::client_port::exchange::{AbortReason, HttpResponder, RequestBody};
+use crate::rpc::client_port::exchange::{AbortReason, BodyPresence, HttpResponder, RequestBody};
 
 pub(in crate::rpc::client_port) struct StreamBody {
     pub(super) stream: RecvStream,
@@ -123,8 +123,8 @@ impl HttpResponder for StreamResponder {
         self.messages = Some(Box::new(MessageSender::new(Rc::clone(&self.splitter), stream)));
     }
 
-    fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), AbortReason> {
-        self.body = Some(self.head.send_response(head, is_end)?);
+    fn begin(&mut self, head: Response<()>, body: BodyPresence) -> Result<(), AbortReason> {
+        self.body = Some(self.head.send_response(head, body == BodyPresence::Absent)?);
         Ok(())
     }
 

@@ -133,7 +133,7 @@ impl Http2Transport {
         if let Some(bytes) = self.windows.update(&uploads) {
             self.h2.set_target_window_size(bytes);
         }
-        if calls.usage(true).is_busy {
+        if calls.is_busy() {
             self.narrow_streams(cx);
         }
 
