@@ -210,7 +210,7 @@ impl SimNetwork {
     /// Draws whether a frame on a link is corrupted. The receiver would detect that by the checksum
     /// and close the connection, so the caller breaks the link.
     pub(super) fn draw_frame_corruption(&mut self) -> bool {
-        self.has_corruption && self.draw_fault(true) && self.prng.below(10) == 0
+        self.draw_fault(self.has_corruption) && self.prng.below(10) == 0
     }
 
     fn datagram_delivery(&mut self, bytes: Bytes) -> MessageDelivery {

@@ -267,16 +267,18 @@ impl SimDisk {
         self.ledger.keep_only(self.bytes.files());
     }
 
-    /// Selects the member directory of a replica that is about to start. With `is_new`, the server
-    /// has a new identity, so the corruption injected into its predecessor's files is forgotten.
-    pub(crate) fn select_member_dir(&mut self, member_dir: MemberDir, is_new: bool) {
+    /// Selects the member directory of a replica that is about to start.
+    pub(crate) fn select_member_dir(&mut self, member_dir: MemberDir) {
         self.member_dir = member_dir;
         self.bytes.set_current_dir(member_dir.relative_path());
         self.has_offline_changes = false;
-        if is_new {
-            self.has_fatal_corruption = false;
-            self.has_runtime_bit_rot = false;
-        }
+    }
+
+    /// Forgets the injected corruption. A server with a new identity does not use the files of its
+    /// predecessor.
+    pub(crate) fn forget_corruption(&mut self) {
+        self.has_fatal_corruption = false;
+        self.has_runtime_bit_rot = false;
     }
 
     /// Returns the member directory that the last replica used.

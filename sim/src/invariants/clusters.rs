@@ -77,21 +77,19 @@ impl InvariantChecker {
     }
 
     /// Records that the operator is about to restore `source` for a cluster of `members` members.
-    /// `bumps` is true if the restore must bump the revision. Returns the index of the new
-    /// [`ClusterOrigin`].
-    pub(crate) fn expect_restore(
-        &mut self,
-        source: ClusterPoint,
-        members: usize,
-        bumps: bool,
-    ) -> usize {
+    /// Returns the index of the new [`ClusterOrigin`].
+    pub(crate) fn expect_restore(&mut self, source: ClusterPoint, members: usize) -> usize {
         self.requested_origin = self.add_origin(Some(source));
-        if bumps {
-            self.origins[self.requested_origin].min_first_revision = Some(self.highest_revision());
-        }
         self.origins[self.requested_origin].members = members;
         self.origins[self.requested_origin].is_unattended = self.is_unattended;
         self.requested_origin
+    }
+
+    /// Like `expect_restore`, for a restore that must bump the revision.
+    pub(crate) fn expect_bumped_restore(&mut self, source: ClusterPoint, members: usize) -> usize {
+        let origin = self.expect_restore(source, members);
+        self.origins[origin].min_first_revision = Some(self.highest_revision());
+        origin
     }
 
     /// Returns the highest revision that any cluster has used, which a revision bump must exceed.

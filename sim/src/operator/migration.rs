@@ -16,6 +16,13 @@ use crate::invariants::CoveragePoint;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::{SimBackup, SimEtcd};
 
+/// The machines on which the operator starts etcd again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RevertScope {
+    AllMachines,
+    RandomSubset,
+}
+
 impl SimOperator<'_> {
     pub(super) fn migrate(&mut self) -> Result<(), PropertyViolation> {
         let mut states = self.save_states()?.into_iter();
@@ -40,8 +47,9 @@ impl SimOperator<'_> {
         for data in states {
             let count = 1 + self.prng.below(quorum.len() as u64) as usize;
             self.switch_to_mokv(&mut etcd, count)?;
-            let on_all_machines = self.one_in(2);
-            if !self.revert_to_etcd(&mut etcd, on_all_machines)? {
+            let scope =
+                if self.one_in(2) { RevertScope::AllMachines } else { RevertScope::RandomSubset };
+            if !self.revert_to_etcd(&mut etcd, scope)? {
                 break;
             }
             self.thaw_and_freeze(&mut etcd, data)?;
@@ -49,7 +57,8 @@ impl SimOperator<'_> {
 
         self.switch_to_mokv(&mut etcd, usize::MAX)?;
         self.end_faults()?;
-        let outcome = self.check_outcome(true);
+        let is_completed = true;
+        let outcome = self.check_outcome(is_completed);
         etcd.check(self.world).and(outcome)?;
         self.wait_until_all_serve()?;
         self.world.invariants.counts.add(CoveragePoint::Migration);
@@ -108,11 +117,13 @@ impl SimOperator<'_> {
     fn revert_to_etcd(
         &mut self,
         etcd: &mut SimEtcd,
-        on_all_machines: bool,
+        scope: RevertScope,
     ) -> Result<bool, PropertyViolation> {
         let mut all_start = true;
         for host_id in self.shuffled_hosts() {
-            if !etcd.running.contains(&host_id) && (on_all_machines || self.one_in(2)) {
+            if !etcd.running.contains(&host_id)
+                && (scope == RevertScope::AllMachines || self.one_in(2))
+            {
                 all_start &= etcd.start(self.world, host_id);
             }
         }
@@ -143,7 +154,7 @@ impl SimOperator<'_> {
             // The operator forgets to freeze etcd again and swaps all machines. No cluster may be
             // bootstrapped from that data.
             self.switch_to_mokv(etcd, usize::MAX)?;
-            if !self.revert_to_etcd(etcd, true)? {
+            if !self.revert_to_etcd(etcd, RevertScope::AllMachines)? {
                 let detail = "a cluster is founded after a thaw".to_owned();
                 return Err(PropertyViolation { property: CheckedProperty::Restore, detail });
             }

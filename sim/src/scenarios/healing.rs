@@ -280,7 +280,7 @@ fn a_corrupt_learner_and_a_corrupt_voter_leave_a_majority() {
         cluster.stop(at);
         cluster.world.hosts[at].disk.flip(FIRST_SEGMENT, 20);
         cluster.world.hosts[at].expected_recovery = Some(ExpectedRecovery::Detect);
-        cluster.world.record_corruption(at, true);
+        cluster.world.record_fatal_corruption(at);
     }
     assert_eq!(crate::liveness::run_liveness_phase(&mut cluster.world), Ok(()));
 }
@@ -310,7 +310,7 @@ fn a_learner_that_never_starts_adds_no_redundancy_even_if_it_is_promoted() {
         cluster.stop(corrupt);
         cluster.world.hosts[corrupt].disk.remove_file(FileName::HardState);
         cluster.world.hosts[corrupt].expected_recovery = Some(ExpectedRecovery::Detect);
-        cluster.world.record_corruption(corrupt, true);
+        cluster.world.record_fatal_corruption(corrupt);
         cluster.spawn(corrupt);
         cluster.step_until(|it| !configuration(it).learners.is_empty());
         cluster.stop(corrupt);

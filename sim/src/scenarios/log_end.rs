@@ -20,7 +20,7 @@ fn last_block(cluster: &TestCluster, at: usize) -> LedgerBlock {
 fn start_corrupted(cluster: &mut TestCluster, at: usize, block: LedgerBlock, in_header: bool) {
     cluster.world.hosts[at].disk.flip_block(block, in_header);
     cluster.world.hosts[at].expected_recovery = Some(ExpectedRecovery::Detect);
-    cluster.world.record_corruption(at, true);
+    cluster.world.record_fatal_corruption(at);
     cluster.spawn(at);
 }
 

@@ -3,6 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 
+use super::corruption::CorruptionSite;
 use super::trace_lines::{event_line, message_line};
 use super::{DeliveryKind, ExitReason, IterationContext, ProcessAction, ProcessInput, SimServer};
 use crate::disk::SubmitOutcome;
@@ -41,9 +42,11 @@ impl SimServer {
                 let detail = format!("{} finds another server with its id at {at}", self.id);
                 ctx.invariants.report(CheckedProperty::Membership, detail);
             }
-            Do::Fail(error) if error.is_corruption() => self.stop_to_heal(true, ctx),
-            Do::StoreDiverged(_) => self.stop_to_heal(false, ctx),
-            Do::LostEntries { .. } => self.stop_to_heal(true, ctx),
+            Do::Fail(error) if error.is_corruption() => {
+                self.stop_to_heal(CorruptionSite::Disk, ctx)
+            }
+            Do::StoreDiverged(_) => self.stop_to_heal(CorruptionSite::Memory, ctx),
+            Do::LostEntries { .. } => self.stop_to_heal(CorruptionSite::Disk, ctx),
             Do::WriteEtcdGuard => self.write_etcd_guard(ctx),
             Do::Healed => ctx.actions.push(ProcessAction::Healed),
             Do::Rejoined(quarantines) => ctx.actions.push(ProcessAction::Rejoined(quarantines)),
@@ -172,7 +175,7 @@ impl SimServer {
     fn write_etcd_guard(&mut self, ctx: &mut IterationContext<'_>) {
         let member_dir = ctx.disk.member_dir();
         match startup::write_etcd_guard(&mut ctx.disk.dir(), member_dir) {
-            Ok(()) => ctx.disk.select_member_dir(member_dir, false),
+            Ok(()) => ctx.disk.select_member_dir(member_dir),
             Err(error) => self.fail_stop(error.to_string(), ctx),
         }
     }

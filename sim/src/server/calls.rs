@@ -301,7 +301,13 @@ impl SimServer {
                     // "Key not found" reveals the state of a key just as a value does, so it is
                     // checked like a response.
                     Err(Error::KeyNotFound) => {
-                        ctx.invariants.on_response(request_of(id), &open.rpc, &[], true);
+                        let ends_at_message_boundary = true;
+                        ctx.invariants.on_response(
+                            request_of(id),
+                            &open.rpc,
+                            &[],
+                            ends_at_message_boundary,
+                        );
                     }
                     Ok(None) | Err(_) => {}
                 }

@@ -8,6 +8,13 @@ use mokv::prng::Prng;
 use mokv::replica::IntegrityEvent;
 use mokv::store::Version;
 
+/// The place where a server has found corruption.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CorruptionSite {
+    Disk,
+    Memory,
+}
+
 impl SimServer {
     /// Flips a bit of a random value in the store, and cancels all calls. Returns false if the
     /// store has no value or is still loading.
@@ -57,7 +64,8 @@ impl SimServer {
     }
 
     /// Exits so that the next start heals. Reports a violation if no corruption was injected.
-    pub(super) fn stop_to_heal(&mut self, is_on_disk: bool, ctx: &mut IterationContext<'_>) {
+    pub(super) fn stop_to_heal(&mut self, site: CorruptionSite, ctx: &mut IterationContext<'_>) {
+        let is_on_disk = site == CorruptionSite::Disk;
         let is_corrupt =
             if is_on_disk { ctx.disk.has_runtime_bit_rot() } else { self.has_corrupt_memory() };
         if !is_corrupt {

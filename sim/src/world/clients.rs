@@ -16,6 +16,16 @@ const MAX_EXTRA_GETS: u64 = 8;
 /// The most requests of other clients that are sent together with a write, on the same connection.
 const MAX_EXTRA_WRITES: u64 = 8;
 
+/// Selects how a client sends its call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallVariation {
+    /// The call has the default options, and is sent alone.
+    Plain,
+    /// The call gets a random credential, read speed and deadline, and may be sent together with
+    /// more calls on the same connection.
+    Random,
+}
+
 impl SimWorld {
     /// Begins a burst of requests, many of them to machine `focus`.
     pub(crate) fn burst(&mut self, focus: usize) {
@@ -28,7 +38,7 @@ impl SimWorld {
     pub(crate) fn invoke(&mut self, client: usize, call: ClientCall, host: usize) -> OperationId {
         let sent = self.workload.send(client, call, host, self.now_us);
         let operation = self.workload.operation(sent.request).expect("it was just sent");
-        self.send_request(sent, false);
+        self.send_request(sent, CallVariation::Plain);
         operation
     }
 
@@ -37,7 +47,7 @@ impl SimWorld {
         let Some((at_us, next, sent)) = self.workload.act(step, hosts, self.now_us) else { return };
         self.queue.push(at_us, WorldEvent::Client(next));
         if let Some(sent) = sent {
-            self.send_request(sent, true);
+            self.send_request(sent, CallVariation::Random);
         }
     }
 
@@ -54,10 +64,9 @@ impl SimWorld {
         }
     }
 
-    /// Sends a request to its machine. If `is_randomized` is true, the call gets a random
-    /// credential, read speed and deadline, and may be sent together with more calls on the same
-    /// connection.
-    fn send_request(&mut self, sent: OutgoingRequest, is_randomized: bool) {
+    /// Sends a request to its machine.
+    fn send_request(&mut self, sent: OutgoingRequest, variation: CallVariation) {
+        let is_randomized = variation == CallVariation::Random;
         let OutgoingRequest { request, call, value_bytes, host } = sent;
         self.counters.requests += 1;
         let message = self.request_generator(request.0, value_bytes).request(call);

@@ -15,7 +15,9 @@ impl SimWorld {
         if corruption.needs_end_mark {
             self.invariants.counts.add(CoveragePoint::CorruptLogEnd);
         }
-        self.record_corruption(host_id, corruption.expected != ExpectedRecovery::Repair);
+        if corruption.expected != ExpectedRecovery::Repair {
+            self.record_fatal_corruption(host_id);
+        }
         self.hosts[host_id].expected_recovery = Some(corruption.expected);
     }
 
@@ -29,7 +31,7 @@ impl SimWorld {
         }
         host.expected_recovery = Some(ExpectedRecovery::Either);
         self.log(|| format!("n{}: a bit of a value flips", host_id + 1));
-        self.record_corruption(host_id, true);
+        self.record_fatal_corruption(host_id);
         self.schedule_iteration(host_id);
         true
     }
@@ -45,7 +47,9 @@ impl SimWorld {
         };
         host.expected_recovery = Some(corruption.expected.min(ExpectedRecovery::Either));
         self.log(|| format!("n{}, while it runs: {corruption:?}", host_id + 1));
-        self.record_corruption(host_id, corruption.expected != ExpectedRecovery::Repair);
+        if corruption.expected != ExpectedRecovery::Repair {
+            self.record_fatal_corruption(host_id);
+        }
         true
     }
 

@@ -123,8 +123,11 @@ impl SimWorld {
     /// `mokv snapshot restore`, which also bumps the revision.
     pub(crate) fn prepare_restore(&mut self, backup: SimBackup, listed: &[usize]) -> SimRestore {
         let members = if listed.is_empty() { self.plan.bootstrap_expect() } else { listed.len() };
-        let cluster_origin =
-            self.invariants.expect_restore(backup.source, members, listed.is_empty());
+        let cluster_origin = if listed.is_empty() {
+            self.invariants.expect_bumped_restore(backup.source, members)
+        } else {
+            self.invariants.expect_restore(backup.source, members)
+        };
         let target = RestoreTarget::unlimited(BackupFormat::Mokv);
         let listed = listed.to_vec();
         let min_bump = if listed.is_empty() { RevisionBump::DEFAULT_MIN_INCREASE } else { 0 };
@@ -139,7 +142,7 @@ impl SimWorld {
         backup: SimBackup,
         listed: &[usize],
     ) -> SimRestore {
-        let cluster_origin = self.invariants.expect_restore(backup.source, listed.len(), true);
+        let cluster_origin = self.invariants.expect_bumped_restore(backup.source, listed.len());
         let target = RestoreTarget::unlimited(BackupFormat::Mokv);
         let listed = listed.to_vec();
         SimRestore {
@@ -156,7 +159,7 @@ impl SimWorld {
     #[cfg(test)]
     pub(crate) fn prepare_restore_with_history(&mut self, backup: SimBackup) -> SimRestore {
         let cluster_origin =
-            self.invariants.expect_restore(backup.source, self.plan.bootstrap_expect(), false);
+            self.invariants.expect_restore(backup.source, self.plan.bootstrap_expect());
         let target = RestoreTarget::unlimited(BackupFormat::Mokv);
         SimRestore { backup, target, min_bump: 0, cluster_origin, initial_cluster: Vec::new() }
     }

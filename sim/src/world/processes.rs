@@ -176,10 +176,10 @@ impl SimWorld {
         self.hosts[host_id].node_id.is_some_and(|id| in_play.iter().any(|known| known.contains(id)))
     }
 
-    /// Records that the data of a machine was corrupted. If it is `beyond_repair`, the server
-    /// counts as faulty and may lose its vote.
-    pub(crate) fn record_corruption(&mut self, host_id: usize, beyond_repair: bool) {
-        if let (true, Some(id)) = (beyond_repair, self.hosts[host_id].node_id) {
+    /// Records that the data of a machine was corrupted beyond repair. The server counts as faulty
+    /// and may lose its vote.
+    pub(crate) fn record_fatal_corruption(&mut self, host_id: usize) {
+        if let Some(id) = self.hosts[host_id].node_id {
             self.atlas.mark_faulty(id);
             self.invariants.allow_removal(id);
         }

@@ -297,7 +297,10 @@ impl SimWorld {
         host.node_id = Some(id);
         host.start_error = None;
         host.recovery_outcome.clone_from(&replica_start.recovery);
-        host.disk.select_member_dir(replica_start.member_dir, is_new);
+        host.disk.select_member_dir(replica_start.member_dir);
+        if is_new {
+            host.disk.forget_corruption();
+        }
 
         // Reads the log again, because `ReplicaStart` has only the terms of the entries and the
         // checker needs the entries themselves.
@@ -513,7 +516,7 @@ impl SimWorld {
             dir.execute(&FileOp::SyncDir(member_dir.relative_path().to_owned()))
         });
         if let Some(Ok(())) = result {
-            return self.hosts[host_id].disk.select_member_dir(member_dir, false);
+            return self.hosts[host_id].disk.select_member_dir(member_dir);
         }
         self.kill(host_id);
         self.start_later(host_id);
