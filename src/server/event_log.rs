@@ -8,8 +8,8 @@ use crate::replica::{
     SnapshotRejection,
 };
 use crate::types::{
-    ClusterId, Configuration, CorruptionAlarm, LogIndex, LogSpace, NodeId, Revision, StoreFormat,
-    Term, outdated_advice,
+    ClusterId, Configuration, CorruptionAlarm, Index, LogSpace, NodeId, Revision, StoreFormat,
+    outdated_advice,
 };
 
 /// Logs `event` as one line.
@@ -78,7 +78,7 @@ pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
     }
 }
 
-fn log_leader(term: Term, leader: Option<NodeId>) {
+fn log_leader(term: u64, leader: Option<NodeId>) {
     match leader {
         Some(leader) => info!(term, %leader, "a leader is known"),
         None => info!(term, "no leader is known"),
@@ -102,11 +102,11 @@ fn log_bad_message(from: NodeId, cause: &str) {
     warn!(%from, cause, "refused a peer's message");
 }
 
-fn log_abandoned_snapshot(index: LogIndex) {
+fn log_abandoned_snapshot(index: Index) {
     warn!(index = index.0, "disk full: dropped a snapshot; it is tried again");
 }
 
-fn log_installed_snapshot(index: LogIndex) {
+fn log_installed_snapshot(index: Index) {
     info!(index = index.0, "installed a snapshot from the leader");
 }
 
