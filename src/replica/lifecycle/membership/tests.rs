@@ -1,7 +1,8 @@
 //! Tests individual decisions of a server that searches for a cluster. `random.rs` tests whole
 //! bootstraps under faults.
 
-use super::join::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos, BootstrapSettings};
+use super::join::bootstrap_participants::BootstrapSettings;
+use super::join::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos};
 use super::join::bootstrap_quorum::BootstrapQuorum;
 use super::join::discovery::SeedDiscovery;
 use super::join::join_decision::{JoinEvidence, SearchStep, next_step};

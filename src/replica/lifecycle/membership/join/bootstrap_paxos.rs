@@ -48,14 +48,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 
+use super::bootstrap_participants::{
+    BootstrapSettings, MAX_LEARNED_SERVERS, is_entry_of, is_relevant_to,
+};
 use super::bootstrap_quorum::{BootstrapQuorum, BootstrapVoteCounter, ServersById, acceptor_of};
 use super::discovery::SeedDiscovery;
 use crate::prng::Prng;
 use crate::replica::config::{BootstrapPolicy, MAX_MEMBERS};
 use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{
-    AcceptorState, ClusterId, ClusterProposal, Configuration, DiscoveryReply, DiscoveryRequest,
-    LifecycleState, MemberEntry, MemberList, NodeId, PaxosBallot, RestoredCopy, SearchingState,
+    AcceptorState, ClusterProposal, Configuration, DiscoveryReply, DiscoveryRequest,
+    LifecycleState, MemberEntry, MemberList, NodeId, PaxosBallot, SearchingState,
     ServerDescription,
 };
 
@@ -69,47 +72,6 @@ const STALLED_WRITE_MS: u64 = 30_000;
 /// ballot.
 const BACKOFF_MS: u64 = 100;
 const MAX_DOUBLINGS: u32 = 7;
-/// The maximum number of servers that this server polls beyond its own seeds, such as those that
-/// have contacted it.
-const MAX_LEARNED_SERVERS: usize = 2 * MAX_MEMBERS;
-
-/// The fixed inputs with which a server takes part in a bootstrap.
-#[derive(Clone, Debug)]
-pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
-    /// The id, name and addresses of this server.
-    pub(in crate::replica::lifecycle::membership) own: ServerDescription,
-    /// The description of this server's restored data, or `None` if it is empty.
-    pub(in crate::replica::lifecycle::membership) copy: Option<RestoredCopy>,
-    pub(in crate::replica::lifecycle::membership) bootstrap: BootstrapPolicy,
-    /// The reason why this server's data directory forbids bootstrapping an empty cluster, if it
-    /// does.
-    pub(in crate::replica::lifecycle::membership) bootstrap_ban: Option<ClusterWaitReason>,
-    /// This server is a non-voter, so it neither bootstraps a cluster nor helps another server to.
-    pub(in crate::replica::lifecycle::membership) is_non_voter: bool,
-    /// The restored data has access control, so an empty server may become an initial member only
-    /// if it is a seed of this server.
-    pub(in crate::replica::lifecycle::membership) admits_only_seeds: bool,
-    /// The quorum rule to use if this server is restored.
-    pub(in crate::replica::lifecycle::membership) restore_quorum: Option<BootstrapQuorum>,
-    /// The other servers of the initial member list. Those that miss the bootstrap keep these
-    /// entries as reservations.
-    pub(in crate::replica::lifecycle::membership) reservations: Vec<MemberEntry>,
-    /// The cluster id that this server uses in its first proposal.
-    pub(in crate::replica::lifecycle::membership) cluster: ClusterId,
-    /// How long this server waits for absent servers before it proceeds with a quorum.
-    pub(in crate::replica::lifecycle::membership) wait_ms: u64,
-    pub(in crate::replica::lifecycle::membership) seed: u64,
-}
-
-impl BootstrapSettings {
-    /// Returns whether this server is empty, and may bootstrap a cluster alone, without a Paxos
-    /// round.
-    fn bootstraps_alone(&self) -> bool {
-        self.bootstrap == BootstrapPolicy::Alone
-            && self.copy.is_none()
-            && self.bootstrap_ban.is_none()
-    }
-}
 
 /// The next action of a server that takes part in a bootstrap.
 #[derive(Debug, PartialEq, Eq)]
@@ -217,24 +179,6 @@ impl BootstrapPaxos {
         }))
     }
 
-    /// Returns the seeds of other servers that are not seeds of this server. They are polled too,
-    /// but do not enlarge the quorum.
-    ///
-    /// Returns none if gossip or an initial member list already identifies all participants.
-    fn seeds_of_seeds(&self, discovery: &SeedDiscovery) -> BTreeSet<String> {
-        let BootstrapSettings { own, copy, reservations, .. } = &self.settings;
-        let gossips = copy.is_none() && own.cluster_name.is_empty();
-        if gossips || !reservations.is_empty() {
-            return BTreeSet::new();
-        }
-
-        let searching = discovery.poll.servers().filter_map(ServerDescription::as_searching);
-        let mut addrs = BTreeSet::from_iter(searching.flat_map(|search| &search.seeds));
-        let seeds = discovery.seeds.addrs();
-        addrs.retain(|addr| !seeds.contains(addr) && !discovery.is_local(addr));
-        addrs.into_iter().take(MAX_LEARNED_SERVERS).cloned().collect()
-    }
-
     /// Returns the state requests that are due, each with its destination address. `gossiped` has
     /// the addresses of additional servers without a cluster that gossip has found.
     pub(in crate::replica::lifecycle::membership) fn due_requests(
@@ -249,7 +193,7 @@ impl BootstrapPaxos {
         let seeded: BTreeSet<_> = seeded.chain([self.settings.own.id]).collect();
         let others =
             self.learned_addrs.iter().chain(gossiped).filter(|(id, _)| !seeded.contains(id));
-        let indirect_seeds = self.seeds_of_seeds(discovery);
+        let indirect_seeds = self.settings.seeds_of_seeds(discovery);
         let addrs = others.map(|(_, addr)| addr).chain(&seeds).chain(&indirect_seeds).collect();
         let due = discovery.poll.take_due(&addrs, now_ms);
 
@@ -425,8 +369,8 @@ impl BootstrapPaxos {
             return BootstrapStep::Chosen(entry.clone());
         }
 
-        let present = self.participants(&vote_counter, |answer| answer.joins_ballots);
-        if let Some(reason) = self.conflict(&vote_counter, &present) {
+        let present = self.settings.participants(&vote_counter, |answer| answer.joins_ballots);
+        if let Some(reason) = self.settings.conflict(&vote_counter, &present) {
             return BootstrapStep::Wait(reason);
         } else if self.is_stalled(now_ms) || own.is_hashing() {
             return BootstrapStep::Wait(ClusterWaitReason::BallotPending);
@@ -472,44 +416,6 @@ impl BootstrapPaxos {
         next.unwrap_or(BootstrapStep::Wait(ClusterWaitReason::BallotPending))
     }
 
-    /// Returns the servers that count in this server's ballots: itself, and the eligible servers
-    /// without a cluster whose latest response satisfies `test`.
-    fn participants<'a>(
-        &self,
-        vote_counter: &BootstrapVoteCounter<'a>,
-        test: impl Fn(&DiscoveryReply) -> bool,
-    ) -> ServersById<'a> {
-        let poll = &vote_counter.discovery.poll;
-        let is_listed = |answer: &&DiscoveryReply| {
-            restore_list(vote_counter.own).is_empty()
-                || self
-                    .settings
-                    .reservations
-                    .iter()
-                    .any(|member_entry| is_entry_of(member_entry, &answer.from))
-        };
-        let seeds =
-            vote_counter.discovery.other_seed_addrs().filter_map(|addr| poll.response_at(addr));
-        let is_expected = |answer: &&DiscoveryReply| {
-            let is_seed =
-                vote_counter.discovery.seed_servers().any(|seed| seed.id == answer.from.id);
-            !self.settings.admits_only_seeds || answer.from.copy().is_some() || is_seed
-        };
-        let answers: Vec<_> = match vote_counter.quorum {
-            BootstrapQuorum::Listed(_) => seeds.filter(is_listed).collect(),
-            BootstrapQuorum::Expected(_) | BootstrapQuorum::Responding => {
-                poll.responses().filter(is_expected).collect()
-            }
-        };
-
-        let answers =
-            answers.into_iter().filter(|answer| answer.from.acceptor().is_some() && test(answer));
-        let others = answers
-            .map(|answer| &answer.from)
-            .filter(|server| is_relevant_to(vote_counter.own, server));
-        others.chain([vote_counter.own]).map(|server| (server.id, server)).collect()
-    }
-
     /// Returns the entry that this server has accepted, if a quorum has accepted it in the same
     /// ballot.
     fn chosen(&self, vote_counter: &BootstrapVoteCounter<'_>) -> Option<&ClusterProposal> {
@@ -519,67 +425,8 @@ impl BootstrapPaxos {
         // Wait until the local restored data is hashed. Before that, it would count as different
         // from the entry's state, and would be quarantined and fetched again.
         let is_chosen = !vote_counter.own.is_hashing()
-            && vote_counter.can_choose(entry, &self.participants(vote_counter, agrees));
+            && vote_counter.can_choose(entry, &self.settings.participants(vote_counter, agrees));
         is_chosen.then_some(entry)
-    }
-
-    /// Returns the reason why the responding servers must not bootstrap a cluster together, such as
-    /// different backups or duplicate names.
-    fn conflict(
-        &self,
-        vote_counter: &BootstrapVoteCounter<'_>,
-        present: &ServersById<'_>,
-    ) -> Option<ClusterWaitReason> {
-        let own = vote_counter.own;
-        let answers = vote_counter
-            .discovery
-            .poll
-            .responses()
-            .filter(|answer| is_relevant_to(own, &answer.from));
-        let servers = answers.clone().map(|answer| &answer.from);
-        let is_counted = vote_counter.quorum != BootstrapQuorum::Responding;
-
-        // A restore with a counted quorum replaces a running cluster, so it ignores servers that
-        // already have one. Without such a quorum they are checked too, because nothing else would
-        // prevent two clusters from different backups.
-        let is_enough = vote_counter.is_quorum(present) && is_counted;
-        for DiscoveryReply { from: other, has_duplicate_name, .. } in answers {
-            let competes = own.origin() != 0
-                && other.origin() != 0
-                && (other.cluster().is_none() || !is_enough);
-            if competes && other.origin() != own.origin() {
-                return Some(ClusterWaitReason::OtherBackup(other.name.clone()));
-            } else if competes && *has_duplicate_name {
-                return Some(ClusterWaitReason::RestoredAgain(other.name.clone()));
-            }
-        }
-        if let Some(other) = servers.clone().find(|other| self.has_other_list(own, other)) {
-            return Some(ClusterWaitReason::OtherList(other.name.clone()));
-        }
-
-        // Names must be unique, because a server that loses its disk later replaces its old member
-        // by name.
-        let mut names = BTreeSet::new();
-        let duplicate = present.values().find(|server| !names.insert(&server.name))?;
-        Some(ClusterWaitReason::DuplicateName(duplicate.name.clone()))
-    }
-
-    /// Returns whether `other` was restored with a different initial member list than this server.
-    /// A majority of one list might not intersect a majority of the other.
-    fn has_other_list(&self, own: &ServerDescription, other: &ServerDescription) -> bool {
-        if own.id == other.id || restore_list(own).is_empty() || restore_list(other).is_empty() {
-            return false;
-        }
-
-        // A server's own name may differ from its name in the list, so match the other server by
-        // its entry, which also compares addresses.
-        let reservations = &self.settings.reservations;
-        let is_same = restore_list(own).len() == restore_list(other).len()
-            && reservations.iter().any(|member_entry| is_entry_of(member_entry, other))
-            && reservations.iter().all(|member_entry| {
-                is_entry_of(member_entry, other) || restore_list(other).contains(&member_entry.name)
-            });
-        !is_same
     }
 
     /// Runs the proposer's side of Paxos. Returns the next step, or `None` if the proposer has to
@@ -594,7 +441,7 @@ impl BootstrapPaxos {
         let own = vote_counter.own;
         let needs_all =
             own.origin() == 0 && matches!(vote_counter.quorum, BootstrapQuorum::Expected(_));
-        let indirect_seeds = self.seeds_of_seeds(vote_counter.discovery);
+        let indirect_seeds = self.settings.seeds_of_seeds(vote_counter.discovery);
         let has_tried_indirect_seeds =
             indirect_seeds.iter().all(|addr| vote_counter.discovery.poll.has_tried(addr));
         let may_begin = |servers: &ServersById<'_>| match vote_counter.is_complete(servers) {
@@ -630,7 +477,7 @@ impl BootstrapPaxos {
         let has_promised = |answer: &DiscoveryReply| {
             answer.joins_ballots && acceptor_of(&answer.from).promised == promised
         };
-        let promisers = self.participants(vote_counter, has_promised);
+        let promisers = self.settings.participants(vote_counter, has_promised);
         let entry = match vote_counter.pending_entry(&promisers) {
             Some(entry) => vote_counter.can_choose(entry, &promisers).then(|| entry.clone())?,
             None => may_begin(&promisers).then(|| self.new_entry(own, &promisers))?,
@@ -699,20 +546,4 @@ impl BootstrapPaxos {
 fn rank(server: &ServerDescription) -> (Reverse<u64>, NodeId) {
     let restored = server.copy_state().filter(|_| server.etcd_id().is_none());
     (Reverse(restored.map_or(0, |state| state.compacted)), server.id)
-}
-
-/// Returns whether `other` matters in the ballots of the first server. A server that migrates from
-/// a frozen etcd ignores all servers that do not have the same data.
-fn is_relevant_to(own: &ServerDescription, other: &ServerDescription) -> bool {
-    own.etcd_id().is_none() || other.origin() == own.origin()
-}
-
-fn is_entry_of(member_entry: &MemberEntry, server: &ServerDescription) -> bool {
-    member_entry.name == server.name || member_entry.is_at(&server.peer_addr)
-}
-
-/// Returns the names in the initial member list that a server was restored with. Empty if it has no
-/// such list.
-fn restore_list(server: &ServerDescription) -> &[String] {
-    server.copy().map_or(&[], |copy| &copy.member_names)
 }

@@ -11,10 +11,12 @@
 //! | `join_decision` | decides whether the server joins, bootstraps or waits |
 //! | `join_filter` | decides which of the discovered clusters the server may join |
 //! | `bootstrap_paxos`, `bootstrap_quorum` | let the initial members agree on the cluster's id and first entry |
+//! | `bootstrap_participants` | decides which servers take part in a bootstrap, and which conflict |
 //! | `restore_hash` | hashes restored data, so that the initial members can compare theirs |
 //! | `lost_cluster` | decides when a member that never received data gives up its cluster |
 //! | `random` | tests the bootstrap under random faults |
 
+pub(super) mod bootstrap_participants;
 pub(super) mod bootstrap_paxos;
 pub(super) mod bootstrap_quorum;
 pub(super) mod discovery;

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos, BootstrapSettings};
+use super::bootstrap_participants::BootstrapSettings;
+use super::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos};
 use super::bootstrap_quorum::BootstrapQuorum;
 use super::discovery::SeedDiscovery;
 use super::join_decision::{JoinEvidence, SearchStep, next_step};

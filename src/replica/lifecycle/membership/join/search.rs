@@ -1,7 +1,8 @@
 //! Drives a server's search for a cluster: gathers the inputs of the [join
 //! decision](super::join_decision), and executes its steps.
 
-use super::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos, BootstrapSettings};
+use super::bootstrap_participants::BootstrapSettings;
+use super::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos};
 use super::bootstrap_quorum::BootstrapQuorum;
 use super::discovery::SeedDiscovery;
 use super::join_decision::{JoinEvidence, SearchStep, next_step};

@@ -1,0 +1,182 @@
+//! Decides which servers take part in this server's [bootstrap](super::bootstrap_paxos), and
+//! detects servers that must not bootstrap a cluster together.
+
+use std::collections::BTreeSet;
+
+use super::bootstrap_quorum::{BootstrapQuorum, BootstrapVoteCounter, ServersById};
+use super::discovery::SeedDiscovery;
+use crate::replica::config::{BootstrapPolicy, MAX_MEMBERS};
+use crate::replica::wait_reason::ClusterWaitReason;
+use crate::types::{ClusterId, DiscoveryReply, MemberEntry, RestoredCopy, ServerDescription};
+
+/// The maximum number of servers that this server polls beyond its own seeds, such as those that
+/// have contacted it.
+pub(super) const MAX_LEARNED_SERVERS: usize = 2 * MAX_MEMBERS;
+
+/// The fixed inputs with which a server takes part in a bootstrap.
+#[derive(Clone, Debug)]
+pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
+    /// The id, name and addresses of this server.
+    pub(in crate::replica::lifecycle::membership) own: ServerDescription,
+    /// The description of this server's restored data, or `None` if it is empty.
+    pub(in crate::replica::lifecycle::membership) copy: Option<RestoredCopy>,
+    pub(in crate::replica::lifecycle::membership) bootstrap: BootstrapPolicy,
+    /// The reason why this server's data directory forbids bootstrapping an empty cluster, if it
+    /// does.
+    pub(in crate::replica::lifecycle::membership) bootstrap_ban: Option<ClusterWaitReason>,
+    /// This server is a non-voter, so it neither bootstraps a cluster nor helps another server to.
+    pub(in crate::replica::lifecycle::membership) is_non_voter: bool,
+    /// The restored data has access control, so an empty server may become an initial member only
+    /// if it is a seed of this server.
+    pub(in crate::replica::lifecycle::membership) admits_only_seeds: bool,
+    /// The quorum rule to use if this server is restored.
+    pub(in crate::replica::lifecycle::membership) restore_quorum: Option<BootstrapQuorum>,
+    /// The other servers of the initial member list. Those that miss the bootstrap keep these
+    /// entries as reservations.
+    pub(in crate::replica::lifecycle::membership) reservations: Vec<MemberEntry>,
+    /// The cluster id that this server uses in its first proposal.
+    pub(in crate::replica::lifecycle::membership) cluster: ClusterId,
+    /// How long this server waits for absent servers before it proceeds with a quorum.
+    pub(in crate::replica::lifecycle::membership) wait_ms: u64,
+    pub(in crate::replica::lifecycle::membership) seed: u64,
+}
+
+impl BootstrapSettings {
+    /// Returns whether this server is empty, and may bootstrap a cluster alone, without a Paxos
+    /// round.
+    pub(super) fn bootstraps_alone(&self) -> bool {
+        self.bootstrap == BootstrapPolicy::Alone
+            && self.copy.is_none()
+            && self.bootstrap_ban.is_none()
+    }
+
+    /// Returns the seeds of other servers that are not seeds of this server. They are polled too,
+    /// but do not enlarge the quorum.
+    ///
+    /// Returns none if gossip or an initial member list already identifies all participants.
+    pub(super) fn seeds_of_seeds(&self, discovery: &SeedDiscovery) -> BTreeSet<String> {
+        let BootstrapSettings { own, copy, reservations, .. } = self;
+        let gossips = copy.is_none() && own.cluster_name.is_empty();
+        if gossips || !reservations.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let searching = discovery.poll.servers().filter_map(ServerDescription::as_searching);
+        let mut addrs = BTreeSet::from_iter(searching.flat_map(|search| &search.seeds));
+        let seeds = discovery.seeds.addrs();
+        addrs.retain(|addr| !seeds.contains(addr) && !discovery.is_local(addr));
+        addrs.into_iter().take(MAX_LEARNED_SERVERS).cloned().collect()
+    }
+
+    /// Returns the servers that count in this server's ballots: itself, and the eligible servers
+    /// without a cluster whose latest response satisfies `test`.
+    pub(super) fn participants<'a>(
+        &self,
+        vote_counter: &BootstrapVoteCounter<'a>,
+        test: impl Fn(&DiscoveryReply) -> bool,
+    ) -> ServersById<'a> {
+        let poll = &vote_counter.discovery.poll;
+        let is_listed = |answer: &&DiscoveryReply| {
+            restore_list(vote_counter.own).is_empty()
+                || self
+                    .reservations
+                    .iter()
+                    .any(|member_entry| is_entry_of(member_entry, &answer.from))
+        };
+        let seeds =
+            vote_counter.discovery.other_seed_addrs().filter_map(|addr| poll.response_at(addr));
+        let is_expected = |answer: &&DiscoveryReply| {
+            let is_seed =
+                vote_counter.discovery.seed_servers().any(|seed| seed.id == answer.from.id);
+            !self.admits_only_seeds || answer.from.copy().is_some() || is_seed
+        };
+        let answers: Vec<_> = match vote_counter.quorum {
+            BootstrapQuorum::Listed(_) => seeds.filter(is_listed).collect(),
+            BootstrapQuorum::Expected(_) | BootstrapQuorum::Responding => {
+                poll.responses().filter(is_expected).collect()
+            }
+        };
+
+        let answers =
+            answers.into_iter().filter(|answer| answer.from.acceptor().is_some() && test(answer));
+        let others = answers
+            .map(|answer| &answer.from)
+            .filter(|server| is_relevant_to(vote_counter.own, server));
+        others.chain([vote_counter.own]).map(|server| (server.id, server)).collect()
+    }
+
+    /// Returns the reason why the responding servers must not bootstrap a cluster together, such as
+    /// different backups or duplicate names.
+    pub(super) fn conflict(
+        &self,
+        vote_counter: &BootstrapVoteCounter<'_>,
+        present: &ServersById<'_>,
+    ) -> Option<ClusterWaitReason> {
+        let own = vote_counter.own;
+        let answers = vote_counter
+            .discovery
+            .poll
+            .responses()
+            .filter(|answer| is_relevant_to(own, &answer.from));
+        let servers = answers.clone().map(|answer| &answer.from);
+        let is_counted = vote_counter.quorum != BootstrapQuorum::Responding;
+
+        // A restore with a counted quorum replaces a running cluster, so it ignores servers that
+        // already have one. Without such a quorum they are checked too, because nothing else would
+        // prevent two clusters from different backups.
+        let is_enough = vote_counter.is_quorum(present) && is_counted;
+        for DiscoveryReply { from: other, has_duplicate_name, .. } in answers {
+            let competes = own.origin() != 0
+                && other.origin() != 0
+                && (other.cluster().is_none() || !is_enough);
+            if competes && other.origin() != own.origin() {
+                return Some(ClusterWaitReason::OtherBackup(other.name.clone()));
+            } else if competes && *has_duplicate_name {
+                return Some(ClusterWaitReason::RestoredAgain(other.name.clone()));
+            }
+        }
+        if let Some(other) = servers.clone().find(|other| self.has_other_list(own, other)) {
+            return Some(ClusterWaitReason::OtherList(other.name.clone()));
+        }
+
+        // Names must be unique, because a server that loses its disk later replaces its old member
+        // by name.
+        let mut names = BTreeSet::new();
+        let duplicate = present.values().find(|server| !names.insert(&server.name))?;
+        Some(ClusterWaitReason::DuplicateName(duplicate.name.clone()))
+    }
+
+    /// Returns whether `other` was restored with a different initial member list than this server.
+    /// A majority of one list might not intersect a majority of the other.
+    fn has_other_list(&self, own: &ServerDescription, other: &ServerDescription) -> bool {
+        if own.id == other.id || restore_list(own).is_empty() || restore_list(other).is_empty() {
+            return false;
+        }
+
+        // A server's own name may differ from its name in the list, so match the other server by
+        // its entry, which also compares addresses.
+        let reservations = &self.reservations;
+        let is_same = restore_list(own).len() == restore_list(other).len()
+            && reservations.iter().any(|member_entry| is_entry_of(member_entry, other))
+            && reservations.iter().all(|member_entry| {
+                is_entry_of(member_entry, other) || restore_list(other).contains(&member_entry.name)
+            });
+        !is_same
+    }
+}
+
+/// Returns whether `other` matters in the ballots of the first server. A server that migrates from
+/// a frozen etcd ignores all servers that do not have the same data.
+pub(super) fn is_relevant_to(own: &ServerDescription, other: &ServerDescription) -> bool {
+    own.etcd_id().is_none() || other.origin() == own.origin()
+}
+
+pub(super) fn is_entry_of(member_entry: &MemberEntry, server: &ServerDescription) -> bool {
+    member_entry.name == server.name || member_entry.is_at(&server.peer_addr)
+}
+
+/// Returns the names in the initial member list that a server was restored with. Empty if it has no
+/// such list.
+fn restore_list(server: &ServerDescription) -> &[String] {
+    server.copy().map_or(&[], |copy| &copy.member_names)
+}
