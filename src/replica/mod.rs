@@ -80,7 +80,7 @@ pub use input::ReplicaInput;
 pub use lifecycle::membership::foreign_members::ForeignMember;
 #[cfg(feature = "searches")]
 pub use lifecycle::membership::join::random as random_bootstraps;
-pub use lifecycle::membership::reconfiguration::admission::LeaveError;
+pub use lifecycle::membership::reconfiguration::rejection::LeaveError;
 pub use lifecycle::membership::recovery::{
     MemberLog, RecoveryBlocker, RecoveryOrder, RecoveryPlan,
 };

@@ -13,7 +13,7 @@ use crate::replica::lifecycle::membership::fencing::predecessor_for;
 use crate::replica::lifecycle::membership::foreign_members::ForeignMember;
 use crate::replica::lifecycle::membership::leave::is_alive;
 use crate::replica::lifecycle::membership::member_api::member_entries;
-use crate::replica::lifecycle::membership::reconfiguration::admission::LeaveError;
+use crate::replica::lifecycle::membership::reconfiguration::rejection::LeaveError;
 use crate::replica::lifecycle::membership::recovery::{RecoveryBlocker, RecoveryPlan};
 use crate::replica::lifecycle::membership::{ClusterMembership, role_note};
 use crate::replica::wait_reason::ClusterWaitReason;

@@ -26,7 +26,8 @@
 
 use super::context::{MembershipContext, MembershipEffect};
 use super::leave::LeaveTracker;
-use super::reconfiguration::admission::{MembershipRejection, MembershipRequest, admit};
+use super::reconfiguration::admission::{MembershipRequest, admit};
+use super::reconfiguration::rejection::MembershipRejection;
 use crate::types::{ClusterId, Configuration, HealDecision, HealReply, HealRequest, NodeId};
 
 /// The state of this server's store, from which a corrupt server would copy its data.

@@ -44,7 +44,8 @@
 use std::collections::BTreeMap;
 
 use super::context::{MembershipContext, MembershipEffect};
-use super::reconfiguration::admission::{LeaveError, MembershipRequest, RemovalCause, admit};
+use super::reconfiguration::admission::{MembershipRequest, RemovalCause, admit};
+use super::reconfiguration::rejection::LeaveError;
 use super::reconfiguration::view::{LeaveRequest, contact_timeout_ms, is_following};
 use crate::gossip::{Gossip, GossipState};
 use crate::raft::{LeaderHealth, LeaderRank, Raft, TransferError};

@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 
 use super::context::MembershipContext;
 use super::leave::LeaveTracker;
-use super::reconfiguration::admission::{MembershipRejection, MembershipRequest, admit};
+use super::reconfiguration::admission::{MembershipRequest, admit};
+use super::reconfiguration::rejection::MembershipRejection;
 use super::reconfiguration::view::derive_peer_info;
 use crate::prng::Prng;
 use crate::replica::message::PeerMessage;

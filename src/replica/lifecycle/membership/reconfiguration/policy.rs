@@ -26,9 +26,8 @@
 
 use std::collections::BTreeSet;
 
-use super::admission::{
-    MembershipProposal, MembershipRejection, MembershipRequest, RemovalCause, admit,
-};
+use super::admission::{MembershipProposal, MembershipRequest, RemovalCause, admit};
+use super::rejection::MembershipRejection;
 use super::standby::StandbyStatus;
 use super::view::{HEALING_SILENCE_MS, MembershipView, to_member};
 use crate::gossip;
