@@ -23,7 +23,7 @@
 //! | `settings.rs` | derives the start options and the configuration of the replica |
 //! | `table.rs`, `error.rs` | choose the next step, or the error |
 //! | `address.rs`, `copy_status.rs`, `decision.rs` | choose the advertised address, check whether the directory may be a copy, and combine both with the step |
-//! | `sequence.rs`, `replica_start.rs` | execute the steps, and define their results |
+//! | `sequence.rs`, `steps.rs`, `replica_start.rs` | order the steps, execute them, and define their results |
 //! | `restore.rs`, `force.rs`, `stage.rs`, `rebuild.rs`, `switch.rs` | write the files of a new member, and move them into place |
 //! | `salvage.rs` | rebuilds a store from the intact parts of corrupt files |
 //! | `force_check.rs`, `healing.rs`, `restore_listener.rs` | consult other servers before a forced recovery, before corrupt data is quarantined, and before a restored server bootstraps alone |
@@ -50,6 +50,7 @@ mod sequence;
 mod settings;
 mod shutdown;
 mod stage;
+mod steps;
 mod table;
 
 pub use crate::replica::action::{AfterRemoval, BootstrappedCluster, ShutdownReason};
