@@ -149,23 +149,10 @@ impl ClusterWaitReason {
                 "the cluster of {other:?} has this address as a seed, so this server creates no other. To join it, \
                  {to_join}. To create a separate cluster, restart this server with {confirm_joins}"
             ),
-            ClusterWaitReason::FormerMember => format!(
-                "the data directory has belonged to a cluster, so this server creates no other. To join again, \
-                 {to_join}. To start afresh, give it an empty --data-dir"
-            ),
-            ClusterWaitReason::BesideEtcd(finding) => format!(
-                "{finding}, so this server creates no empty cluster. To keep those keys, run it as their owner, with \
-                 that directory as --data-dir, or dataSubdirectory=data in the chart (docs/bitnami.md). To start \
-                 afresh, rename that directory, and restart"
-            ),
-            ClusterWaitReason::BesideGoProgram(finding) => format!(
-                "{finding}, so this server creates no empty cluster. To keep those keys, copy them to a cluster with \
-                 another --data-dir (docs/go-program.md). To start afresh, move that directory away, and restart"
-            ),
-            ClusterWaitReason::StartedToJoin => format!(
-                "an earlier start told this server to join a cluster, so it creates no other. If it does not get in, \
-                 check that it reaches the members' peer ports, and {to_join}. To make a new cluster instead, {to_create}"
-            ),
+            ClusterWaitReason::FormerMember
+            | ClusterWaitReason::BesideEtcd(_)
+            | ClusterWaitReason::BesideGoProgram(_)
+            | ClusterWaitReason::StartedToJoin => self.data_dir_advice(flags),
             ClusterWaitReason::NonVoter => format!(
                 "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
                  start the restored non-voter with --force-new-cluster"
@@ -191,6 +178,30 @@ impl ClusterWaitReason {
             | ClusterWaitReason::BallotPending
             | ClusterWaitReason::RestoredMinority { .. }
             | ClusterWaitReason::FrozenMinority { .. } => self.bootstrap_advice(flags),
+        }
+    }
+
+    /// Returns the advice for a server whose data directory forbids bootstrapping an empty cluster.
+    fn data_dir_advice(&self, FlagNames { to_join, to_create, .. }: &FlagNames) -> String {
+        match self {
+            ClusterWaitReason::FormerMember => format!(
+                "the data directory has belonged to a cluster, so this server creates no other. To join again, \
+                 {to_join}. To start afresh, give it an empty --data-dir"
+            ),
+            ClusterWaitReason::BesideEtcd(finding) => format!(
+                "{finding}, so this server creates no empty cluster. To keep those keys, run it as their owner, with \
+                 that directory as --data-dir, or dataSubdirectory=data in the chart (docs/bitnami.md). To start \
+                 afresh, rename that directory, and restart"
+            ),
+            ClusterWaitReason::BesideGoProgram(finding) => format!(
+                "{finding}, so this server creates no empty cluster. To keep those keys, copy them to a cluster with \
+                 another --data-dir (docs/go-program.md). To start afresh, move that directory away, and restart"
+            ),
+            ClusterWaitReason::StartedToJoin => format!(
+                "an earlier start told this server to join a cluster, so it creates no other. If it does not get in, \
+                 check that it reaches the members' peer ports, and {to_join}. To make a new cluster instead, {to_create}"
+            ),
+            _ => unreachable!("{self:?} does not concern the data directory"),
         }
     }
 

@@ -224,15 +224,7 @@ impl Script {
             Command::Change { id, voters, learners } => {
                 self.change(*id, voters, learners.as_deref())?;
             }
-            Command::Transfer { id, to } => {
-                self.request(*id, |raft, now_ms| {
-                    raft.transfer_leadership(
-                        to.map(NodeId),
-                        crate::raft::LeaderHealth::Degraded,
-                        now_ms,
-                    )
-                });
-            }
+            Command::Transfer { id, to } => self.transfer(*id, *to),
             Command::HoldDisk(id) => cluster.hold_disk(NodeId(*id)),
             Command::Persist { id, count: Some(count) } => cluster.persist(NodeId(*id), *count),
             Command::Persist { id, count: None } => cluster.release_disk(NodeId(*id)),
@@ -249,6 +241,12 @@ impl Script {
             Command::Log(id) => self.show_log(*id)?,
         }
         Ok(())
+    }
+
+    fn transfer(&mut self, id: u64, to: Option<u64>) {
+        self.request(id, |raft, now_ms| {
+            raft.transfer_leadership(to.map(NodeId), crate::raft::LeaderHealth::Degraded, now_ms)
+        });
     }
 
     fn start(&mut self, voters: u64, learners: u64, others: u64) {

@@ -364,17 +364,8 @@ impl PeerMessage {
                 out.put_u8(RAFT);
                 raft::wire::encode(message, out);
             }
-            PeerMessage::Forward { id, commands } => {
-                out.put_u8(FORWARD);
-                out.put_u64_le(*id);
-                out.put_slice(commands);
-            }
-            PeerMessage::ForwardReply { id, failure } => {
-                out.put_u8(FORWARD_REPLY);
-                out.put_u64_le(*id);
-                out.put_u8(*failure as u8);
-                out.put_u64_le(0);
-            }
+            PeerMessage::Forward { id, commands } => encode_commands(FORWARD, *id, commands, out),
+            PeerMessage::ForwardReply { id, failure } => encode_forward_reply(*id, *failure, out),
             PeerMessage::Placed { id, batch_position } => encode_placed(*id, batch_position, out),
             PeerMessage::Received(receipt) => encode_protobuf(RECEIVED, receipt, out),
             PeerMessage::Propose(proposal) => encode_protobuf(PROPOSE, proposal, out),
@@ -405,11 +396,7 @@ impl PeerMessage {
             PeerMessage::PeerInfo(peer_info) => encode_protobuf(PEER_INFO, peer_info, out),
             PeerMessage::Change(change) => encode_protobuf(CHANGE, change, out),
             PeerMessage::CancelLeave => out.put_u8(CANCEL_LEAVE),
-            PeerMessage::Delegate { id, command } => {
-                out.put_u8(DELEGATE);
-                out.put_u64_le(*id);
-                out.put_slice(command);
-            }
+            PeerMessage::Delegate { id, command } => encode_commands(DELEGATE, *id, command, out),
             PeerMessage::DelegateResult { id, applied } => {
                 encode_delegate_result(*id, applied, out)
             }
@@ -445,24 +432,8 @@ impl PeerMessage {
                 let commands = bytes.split_to(bytes.len().min(MAX_FORWARDED_BYTES));
                 PeerMessage::Forward { id, commands }
             }
-            FORWARD_REPLY => {
-                let id = bytes.try_get_u64_le()?;
-                let code = bytes.try_get_u8()?;
-                bytes.try_get_u64_le()?;
-                let failure =
-                    RequestFailure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?;
-                PeerMessage::ForwardReply { id, failure }
-            }
-            PLACED => {
-                let id = bytes.try_get_u64_le()?;
-                let index = Index(bytes.try_get_u64_le()?);
-                let term = Term(bytes.try_get_u64_le()?);
-                let position = bytes.try_get_u32_le()?;
-                PeerMessage::Placed {
-                    id,
-                    batch_position: BatchPosition { index, term, command_offset: position },
-                }
-            }
+            FORWARD_REPLY => decode_forward_reply(&mut bytes)?,
+            PLACED => decode_placed(&mut bytes)?,
             RECEIVED => PeerMessage::Received(Message::decode(&mut bytes)?),
             PROPOSE => decode_proposal(&mut bytes)?,
             LEAVE => PeerMessage::Leave { is_forced: bytes.try_get_u8()? != 0 },
@@ -521,6 +492,27 @@ fn encode_protobuf(tag: u8, message: &impl Message, out: &mut BytesMut) {
     message.encode(out).expect("the buffer grows");
 }
 
+fn encode_commands(tag: u8, id: u64, commands: &[u8], out: &mut BytesMut) {
+    out.put_u8(tag);
+    out.put_u64_le(id);
+    out.put_slice(commands);
+}
+
+fn encode_forward_reply(id: u64, failure: RequestFailure, out: &mut BytesMut) {
+    out.put_u8(FORWARD_REPLY);
+    out.put_u64_le(id);
+    out.put_u8(failure as u8);
+    out.put_u64_le(0);
+}
+
+fn decode_forward_reply(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
+    let id = bytes.try_get_u64_le()?;
+    let code = bytes.try_get_u8()?;
+    bytes.try_get_u64_le()?;
+    let failure = RequestFailure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?;
+    Ok(PeerMessage::ForwardReply { id, failure })
+}
+
 fn decode_proposal(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
     let proposal = ForwardedProposal::decode(bytes)?;
     match proposal.commands.len().saturating_sub(MAX_FORWARDED_BYTES) {
@@ -542,6 +534,14 @@ fn encode_placed(
     out.put_u8(PLACED);
     [id, index.0, term.0].into_iter().for_each(|number| out.put_u64_le(number));
     out.put_u32_le(*position);
+}
+
+fn decode_placed(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
+    let id = bytes.try_get_u64_le()?;
+    let index = Index(bytes.try_get_u64_le()?);
+    let term = Term(bytes.try_get_u64_le()?);
+    let command_offset = bytes.try_get_u32_le()?;
+    Ok(PeerMessage::Placed { id, batch_position: BatchPosition { index, term, command_offset } })
 }
 
 fn encode_progress(members: &[MemberProgress], out: &mut BytesMut) {
@@ -665,6 +665,25 @@ mod tests {
         })
     }
 
+    fn any_placed() -> impl Strategy<Value = PeerMessage> {
+        any::<(u64, u64, u64, u32)>().prop_map(|(id, index, term, position)| {
+            let batch_position =
+                BatchPosition { index: Index(index), term: Term(term), command_offset: position };
+            PeerMessage::Placed { id, batch_position }
+        })
+    }
+
+    fn any_delegate_result() -> impl Strategy<Value = PeerMessage> {
+        (any::<u64>(), 0..=RESULTS.len()).prop_map(|(id, at)| {
+            let result =
+                RESULTS.get(at).map_or(Ok(CommandEffect::Txn(Box::default())), |it| it.1.clone());
+            PeerMessage::DelegateResult {
+                id,
+                applied: ApplyOutcome { revision: Revision(7), result },
+            }
+        })
+    }
+
     fn any_message() -> impl Strategy<Value = PeerMessage> {
         prop_oneof![
             (any::<u64>(), proptest::collection::vec(any::<u8>(), 0..64)).prop_map(
@@ -672,14 +691,7 @@ mod tests {
             ),
             (any::<u64>(), proptest::sample::select(RequestFailure::VARIANTS))
                 .prop_map(|(id, failure)| PeerMessage::ForwardReply { id, failure }),
-            any::<(u64, u64, u64, u32)>().prop_map(|(id, index, term, position)| {
-                let batch_position = BatchPosition {
-                    index: Index(index),
-                    term: Term(term),
-                    command_offset: position,
-                };
-                PeerMessage::Placed { id, batch_position }
-            }),
+            any_placed(),
             any::<bool>().prop_map(|is_forced| PeerMessage::Leave { is_forced }),
             any::<(u64, u64, bool)>().prop_map(|(term, id, is_forced)| {
                 PeerMessage::Remove { term: Term(term), id: NodeId(id), is_forced }
@@ -721,15 +733,7 @@ mod tests {
                 PeerMessage::Progress(vec![MemberProgress { id, match_index, silent_ms }; count])
             }),
             any::<u64>().prop_map(|id| PeerMessage::Delegate { id, command: "command".into() }),
-            (any::<u64>(), 0..=RESULTS.len()).prop_map(|(id, at)| {
-                let result = RESULTS
-                    .get(at)
-                    .map_or(Ok(CommandEffect::Txn(Box::default())), |it| it.1.clone());
-                PeerMessage::DelegateResult {
-                    id,
-                    applied: ApplyOutcome { revision: Revision(7), result },
-                }
-            }),
+            any_delegate_result(),
             [0..3u8, 0..2].prop_map(|bytes| PeerMessage::Alarms(CapacityAlarms::from_bytes(bytes))),
             (0..4usize).prop_map(|log_space| PeerMessage::LogSpace(
                 LogSpace::from_repr(log_space).unwrap()

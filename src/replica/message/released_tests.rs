@@ -72,6 +72,21 @@ fn texts(text: &str) -> Vec<String> {
     vec![text.to_owned()]
 }
 
+fn status_report() -> MemberStatusReport {
+    MemberStatusReport {
+        role: ServerRole::Leader,
+        alarms: CapacityAlarms { memory: true, quota: false, disk: false },
+        applied: Index(3),
+        memory_bytes: 4,
+        max_memory_bytes: 5,
+        traffic: TrafficStats {
+            at_ms: 6,
+            buckets: vec![LatencyBucket { max_us: 7, reads: 8, writes: 9 }],
+        },
+        version: "0.4.0".into(),
+    }
+}
+
 #[test]
 fn each_peer_message_has_its_released_bytes() {
     let id = 1;
@@ -80,18 +95,6 @@ fn each_peer_message_has_its_released_bytes() {
     let revision = Revision(4);
     let txn =
         CommandEffect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
-    let report = MemberStatusReport {
-        role: ServerRole::Leader,
-        alarms: CapacityAlarms { memory: true, quota: false, disk: false },
-        applied: index,
-        memory_bytes: 4,
-        max_memory_bytes: 5,
-        traffic: TrafficStats {
-            at_ms: 6,
-            buckets: vec![LatencyBucket { max_us: 7, reads: 8, writes: 9 }],
-        },
-        version: "0.4.0".into(),
-    };
     let condition = MemberCondition {
         slow_disk_ms: 1,
         slow_link_ms: 2,
@@ -129,7 +132,7 @@ fn each_peer_message_has_its_released_bytes() {
         Progress(vec![MemberProgress { id: NodeId(1), match_index: index, silent_ms: 4 }]) => "0e #1 #3 #4",
         LazyCommit(true) => "0f 01",
         ReportRequest => "10",
-        Report(report.into()) => "11 04 01 00 01 #3 #4 #5 #6 #7 #8 #9 '0.4.0",
+        Report(status_report().into()) => "11 04 01 00 01 #3 #4 #5 #6 #7 #8 #9 '0.4.0",
         Received(super::ProposalReceipt { number: 1, share_bytes: None }) => "12 0801",
         Propose(ForwardedProposal { term: 1, origin: 2, number: 3, commands: "c".into() }) => "13 0801 11 #2 19 #3 2201 'c",
         PeerInfo(peer_info) => "14 0a08 'unix://p 1208 'unix://c 1801",

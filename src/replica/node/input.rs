@@ -1,5 +1,7 @@
 //! Dispatches each input and each peer message to the components of the replica that handle it.
 
+use bytes::Bytes;
+
 use super::Replica;
 use crate::raft::{self, ImpossibleMessage};
 use crate::replica::action::ReplicaEvent;
@@ -14,17 +16,7 @@ impl<R> Replica<R> {
     /// its consequences.
     pub fn input(&mut self, input: ReplicaInput, now_ms: u64) {
         match input {
-            ReplicaInput::Message(from, body) => {
-                self.detect_pause(now_ms);
-                match PeerMessage::decode(body) {
-                    Ok(PeerMessage::PeerInfo(peer_info)) => {
-                        self.peer_info_received(from, peer_info)
-                    }
-                    _ if self.peers.is_outdated(from) => {}
-                    Ok(message) => self.handle_message(from, message, now_ms),
-                    Err(error) => self.output.report_bad_message(from, &error, now_ms),
-                }
-            }
+            ReplicaInput::Message(from, body) => self.handle_encoded_message(from, body, now_ms),
             ReplicaInput::Receiving(peer, since_ms) => {
                 self.partial_message_received(peer, since_ms, now_ms)
             }
@@ -49,24 +41,9 @@ impl<R> Replica<R> {
                     membership.dial_policy.send_peer_info(peer, cx)
                 });
             }
-            ReplicaInput::LinkDown(peer) => {
-                self.peers.set_link_up(peer, false);
-                if self.requests.link_ended(peer, &self.leadership, &self.raft, now_ms) {
-                    self.update_serving_state(now_ms);
-                }
-                self.applier.forget_reply(peer);
-                self.messages_lost(peer);
-            }
+            ReplicaInput::LinkDown(peer) => self.handle_link_down(peer, now_ms),
             ReplicaInput::PeerConnected(peer, latest) => {
-                self.peers.peer_connected(peer, latest, now_ms);
-                if latest < StoreFormat::AUTOMATIC {
-                    return self.reject_outdated_peer(peer);
-                }
-                self.applier.format_received(peer, latest, context!(&self));
-                self.with_membership(now_ms, |membership, cx| {
-                    membership.dial_policy.send_peer_info(peer, cx)
-                });
-                self.messages_lost(peer);
+                self.handle_peer_connected(peer, latest, now_ms)
             }
             ReplicaInput::DialedByCluster(cluster) => {
                 self.membership.join_state.record_dial_by_id(cluster)
@@ -91,10 +68,44 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Handles a new connection from `peer`, which supports store formats up to `latest`.
+    fn handle_peer_connected(&mut self, peer: NodeId, latest: StoreFormat, now_ms: u64) {
+        self.peers.peer_connected(peer, latest, now_ms);
+        if latest < StoreFormat::AUTOMATIC {
+            return self.reject_outdated_peer(peer);
+        }
+        self.applier.format_received(peer, latest, context!(&self));
+        self.with_membership(now_ms, |membership, cx| {
+            membership.dial_policy.send_peer_info(peer, cx)
+        });
+        self.messages_lost(peer);
+    }
+
+    fn handle_link_down(&mut self, peer: NodeId, now_ms: u64) {
+        self.peers.set_link_up(peer, false);
+        if self.requests.link_ended(peer, &self.leadership, &self.raft, now_ms) {
+            self.update_serving_state(now_ms);
+        }
+        self.applier.forget_reply(peer);
+        self.messages_lost(peer);
+    }
+
+    /// Decodes and handles a peer's message. An outdated peer's messages are ignored, except for
+    /// its peer info.
+    fn handle_encoded_message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
+        self.detect_pause(now_ms);
+        match PeerMessage::decode(body) {
+            Ok(PeerMessage::PeerInfo(peer_info)) => self.peer_info_received(from, peer_info),
+            _ if self.peers.is_outdated(from) => {}
+            Ok(message) => self.handle_message(from, message, now_ms),
+            Err(error) => self.output.report_bad_message(from, &error, now_ms),
+        }
+    }
+
     /// Handles a Raft message or a message about forwarded writes, and passes all others to
     /// `handle_control_message`.
-    fn handle_message(&mut self, from: NodeId, handle_message: PeerMessage, now_ms: u64) {
-        match handle_message {
+    fn handle_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
+        match message {
             PeerMessage::Raft(message) => self.handle_raft_message(from, message, now_ms),
             PeerMessage::LazyCommit(allows_delay) => self.raft.set_lazy_commit(from, allows_delay),
             PeerMessage::Forward { id, commands } => {
@@ -160,26 +171,13 @@ impl<R> Replica<R> {
             PeerMessage::Alarms(alarms) if is_from_leader => {
                 self.capacity.alarms_received(alarms, now_ms)
             }
-            PeerMessage::ProgressRequest if is_leader => {
-                let members = self.peers.progress_as_leader(&self.raft, now_ms);
-                self.output.send(from, PeerMessage::Progress(members));
-            }
-            PeerMessage::Progress(members) if is_from_leader => {
-                self.peers.progress_received(members, now_ms)
-            }
-            PeerMessage::ReportRequest => self.send_report(from, now_ms),
-            PeerMessage::Report(report) if is_member => {
-                self.peers.report_received(from, *report, now_ms)
-            }
-            PeerMessage::Condition(condition) if is_member => {
-                self.peers.condition_received(from, *condition, now_ms)
-            }
-            PeerMessage::UsageRequest if is_member => {
-                self.output.send(from, PeerMessage::Usage(self.peers.usage_requested(now_ms)))
-            }
-            PeerMessage::Usage(usage) if is_member => {
-                self.peers.usage_received(from, &usage, now_ms)
-            }
+            PeerMessage::ProgressRequest
+            | PeerMessage::Progress(_)
+            | PeerMessage::ReportRequest
+            | PeerMessage::Report(_)
+            | PeerMessage::Condition(_)
+            | PeerMessage::UsageRequest
+            | PeerMessage::Usage(_) => self.handle_status_message(from, message, now_ms),
             PeerMessage::HashRequest(index) => self.applier.hash_requested(
                 from,
                 Index(index),
@@ -202,12 +200,6 @@ impl<R> Replica<R> {
                 _ = self.finalize_upgrade(now_ms)
             }
             PeerMessage::Alarms(_)
-            | PeerMessage::ProgressRequest
-            | PeerMessage::Progress(_)
-            | PeerMessage::Report(_)
-            | PeerMessage::Condition(_)
-            | PeerMessage::UsageRequest
-            | PeerMessage::Usage(_)
             | PeerMessage::HashOutcome(_)
             | PeerMessage::PollReply(_)
             | PeerMessage::Finalize(_) => {}
@@ -221,6 +213,38 @@ impl<R> Replica<R> {
             | PeerMessage::Delegate { .. }
             | PeerMessage::DelegateResult { .. }
             | PeerMessage::PeerInfo(_) => unreachable!("a caller handles it"),
+        }
+    }
+
+    /// Handles a request for a member's progress, status or usage, or the response to one. Ignores
+    /// the message if the sender or this server lacks the role that it requires.
+    fn handle_status_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
+        let is_from_leader = self.leadership.leader == Some(from);
+        let is_leader = self.is_leader();
+        let is_member = self.raft.configuration().contains(from);
+
+        match message {
+            PeerMessage::ProgressRequest if is_leader => {
+                let members = self.peers.progress_as_leader(&self.raft, now_ms);
+                self.output.send(from, PeerMessage::Progress(members));
+            }
+            PeerMessage::Progress(members) if is_from_leader => {
+                self.peers.progress_received(members, now_ms)
+            }
+            PeerMessage::ReportRequest => self.send_report(from, now_ms),
+            PeerMessage::Report(report) if is_member => {
+                self.peers.report_received(from, *report, now_ms)
+            }
+            PeerMessage::Condition(condition) if is_member => {
+                self.peers.condition_received(from, *condition, now_ms)
+            }
+            PeerMessage::UsageRequest if is_member => {
+                self.output.send(from, PeerMessage::Usage(self.peers.usage_requested(now_ms)))
+            }
+            PeerMessage::Usage(usage) if is_member => {
+                self.peers.usage_received(from, &usage, now_ms)
+            }
+            _ => {}
         }
     }
 
