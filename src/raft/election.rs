@@ -44,6 +44,15 @@ use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 /// pre-vote is retried because the other voters reject it until they have detected the failure too.
 const MIN_RETRY_MS: u64 = 10;
 
+/// The reason why a server requests votes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CampaignKind {
+    /// The server has won a pre-vote.
+    Election,
+    /// The leader transfers leadership to the server, so leader stickiness does not apply.
+    Transfer,
+}
+
 /// The votes or pre-votes received in one campaign. A voter is in at most one of the sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct VoteTracker {
@@ -256,7 +265,7 @@ impl Raft {
     }
 
     /// Enters a new term and requests votes.
-    pub(super) fn campaign(&mut self, is_transfer: bool) {
+    pub(super) fn campaign(&mut self, kind: CampaignKind) {
         if let RaftRole::Candidate(_) = self.role {
             self.config.timing.back_off();
         }
@@ -268,7 +277,8 @@ impl Raft {
 
         let last = self.log.last();
         let term = self.term();
-        self.send_to_voters(|| RaftMessage::Vote { term, last, transfer: is_transfer });
+        let transfer = kind == CampaignKind::Transfer;
+        self.send_to_voters(|| RaftMessage::Vote { term, last, transfer });
     }
 
     /// Returns whether this server may campaign: it may be a voter, its disk is not stalled, its
@@ -331,7 +341,7 @@ impl Raft {
 
         tracker.record(from, granted);
         match quorum::vote_result(self.log.configuration(), &tracker.granted, &tracker.rejected) {
-            VoteResult::Won => self.campaign(false),
+            VoteResult::Won => self.campaign(CampaignKind::Election),
             VoteResult::Pending => {}
             VoteResult::Lost => self.end_pre_vote(),
         }

@@ -10,6 +10,7 @@
 
 use thiserror::Error;
 
+use super::election::CampaignKind;
 use super::message::RaftMessage;
 use super::progress::Progress;
 use super::rank::LeaderHealth;
@@ -152,7 +153,7 @@ impl Raft {
 
     pub(super) fn on_timeout_now(&mut self, from: NodeId) {
         if self.known_leader() == Some(from) && self.may_campaign() {
-            self.campaign(true);
+            self.campaign(CampaignKind::Transfer);
         }
     }
 
