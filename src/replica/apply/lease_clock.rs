@@ -11,7 +11,7 @@
 
 use super::StoreApplier;
 use crate::replica::context::ReplicaContext;
-use crate::replica::requests::PendingRequests;
+use crate::replica::requests::{PendingRequests, RenewalSelection};
 use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, Term};
 
 /// The longest time that a renewal waits for the tick from which its TTL counts. A lease may live
@@ -79,7 +79,7 @@ impl<R> StoreApplier<R> {
             && has_space
             // Queued renewals enter the log before the tick, so that no lease expires while its
             // renewal waits here.
-            && requests.propose_renewals(true, cx, now_ms)
+            && requests.propose_renewals(RenewalSelection::All, cx, now_ms)
         {
             // The tick is proposed directly. In the write queue, a later renewal could overtake it,
             // and that lease would be charged for time before its renewal.

@@ -70,9 +70,14 @@ pub(crate) struct MemoryUsage {
 }
 
 impl MemoryUsage {
-    pub(crate) fn of(store: &Store, raft: &Raft, is_loading: bool) -> MemoryUsage {
+    /// Measures the memory use, and treats the store as fully loaded.
+    pub(crate) fn of(store: &Store, raft: &Raft) -> MemoryUsage {
         let own_bytes = store.memory_bytes() + raft.memory_bytes();
-        MemoryUsage { own_bytes, delete_bytes: store.delete_all_bytes(), is_loading }
+        MemoryUsage { own_bytes, delete_bytes: store.delete_all_bytes(), is_loading: false }
+    }
+
+    pub(crate) fn with_loading(self, is_loading: bool) -> MemoryUsage {
+        MemoryUsage { is_loading, ..self }
     }
 
     pub(crate) fn own_bytes(self) -> usize {

@@ -34,6 +34,7 @@
 
 mod window;
 
+use bytes::Bytes;
 use strum::IntoStaticStr;
 
 use super::capacity::adds_values;
@@ -41,7 +42,7 @@ use super::config::MAX_WINDOW_BYTES;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::raft::BatchSpacing;
 use crate::store::has_puts;
-use crate::types::Command;
+use crate::types::{Command, are_renewals};
 use window::{INITIAL_BYTES, MIN_DELAY_MS, SendWindow};
 
 /// The time for which a follower stops forwarding after the leader has rejected a batch.
@@ -67,6 +68,28 @@ pub enum WriteKind {
     Delete,
     /// A renewal of leases, which could expire if it had to wait.
     Renewal,
+}
+
+/// Selects the queue of a batch, and the limit on batches in flight that it counts against.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BatchClass {
+    Writes,
+    /// A part that was split off the front of a batch of writes. It counts against no limit,
+    /// because only the last part of a split batch does.
+    Part,
+    Renewals,
+}
+
+impl BatchClass {
+    /// Returns the class of the `commands` that a follower has forwarded. A follower sends renewals
+    /// without a batch id, so they have no `origin`.
+    pub(crate) fn of_forwarded(origin: Option<u64>, commands: &Bytes) -> BatchClass {
+        if origin.is_none() && are_renewals(commands) {
+            BatchClass::Renewals
+        } else {
+            BatchClass::Writes
+        }
+    }
 }
 
 /// The reason why a write waits. The slow-call log shows the variant's name.
@@ -270,13 +293,13 @@ impl FlowControl {
 
     /// Pauses the forwarding of renewals, or of other writes, after the leader has rejected a
     /// batch.
-    pub(crate) fn batch_rejected(&mut self, are_renewals: bool, now_ms: u64) {
-        self.pacing(are_renewals).resume_at_ms = Some(now_ms + REJECTED_PAUSE_MS);
+    pub(crate) fn batch_rejected(&mut self, class: BatchClass, now_ms: u64) {
+        self.pacing(class).resume_at_ms = Some(now_ms + REJECTED_PAUSE_MS);
     }
 
     /// Ends the pause that followed a rejection, because the leader has accepted a batch.
-    pub(crate) fn batch_accepted(&mut self, are_renewals: bool) {
-        self.pacing(are_renewals).resume_at_ms = None;
+    pub(crate) fn batch_accepted(&mut self, class: BatchClass) {
+        self.pacing(class).resume_at_ms = None;
     }
 
     /// Resets the share that the former leader granted, and the pauses after its rejections.
@@ -286,8 +309,11 @@ impl FlowControl {
         self.renewals.resume_at_ms = None;
     }
 
-    fn pacing(&mut self, are_renewals: bool) -> &mut BatchPacing {
-        if are_renewals { &mut self.renewals } else { &mut self.writes }
+    fn pacing(&mut self, class: BatchClass) -> &mut BatchPacing {
+        match class {
+            BatchClass::Writes | BatchClass::Part => &mut self.writes,
+            BatchClass::Renewals => &mut self.renewals,
+        }
     }
 }
 
@@ -351,13 +377,13 @@ mod tests {
     #[test]
     fn after_a_rejection_a_follower_pauses_and_then_sends_one_batch() {
         let mut flow = FlowControl::new();
-        flow.batch_rejected(false, 0);
+        flow.batch_rejected(BatchClass::Writes, 0);
         assert!(flow.admit_renewals(BatchRoute::Link, 0, true, 0));
         assert!(flow.batch_bytes(BatchRoute::Link, 0, true, REJECTED_PAUSE_MS - 1).is_none());
         assert!(flow.batch_bytes(BatchRoute::Link, 0, true, REJECTED_PAUSE_MS).is_some());
         assert!(flow.batch_bytes(BatchRoute::Link, 1, true, REJECTED_PAUSE_MS).is_none());
 
-        flow.batch_accepted(false);
+        flow.batch_accepted(BatchClass::Writes);
         assert!(flow.batch_bytes(BatchRoute::Link, 1, true, REJECTED_PAUSE_MS).is_some());
     }
 }

@@ -327,7 +327,7 @@ impl<R> Replica<R> {
     /// and the replaced store is not freed yet. While the new store is still small, loading
     /// continues.
     fn is_load_ahead(&self) -> bool {
-        let pressure = self.capacity.pressure(MemoryUsage::of(self.store(), &self.raft, false));
+        let pressure = self.capacity.pressure(MemoryUsage::of(self.store(), &self.raft));
         self.is_loading() && self.raft.is_installing() && pressure >= MemoryPressure::Full
     }
 

@@ -8,10 +8,12 @@ use crate::replica::capacity::{
     batch_grows_store, grows_store, log_space_received, needed_space, needed_space_of_batch,
 };
 use crate::replica::failure::{NotReadyReason, RequestFailure};
-use crate::replica::flow::{AdmissionConditions, BackpressureReason, REJECTED_PAUSE_MS, WriteKind};
+use crate::replica::flow::{
+    AdmissionConditions, BackpressureReason, BatchClass, REJECTED_PAUSE_MS, WriteKind,
+};
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::{WriteBatch, WriteWaiter};
-use crate::types::{Command, EncodedTxn, LogSpace, NodeId, UserId, are_renewals};
+use crate::types::{Command, EncodedTxn, LogSpace, NodeId, UserId};
 
 impl<R> Replica<R> {
     /// Decides whether a client's write may be requested now. `admitted_bytes` is the size of the
@@ -48,10 +50,12 @@ impl<R> Replica<R> {
     }
 
     fn conditions(&self, kind: WriteKind, now_ms: u64) -> AdmissionConditions {
+        let class =
+            if kind == WriteKind::Renewal { BatchClass::Renewals } else { BatchClass::Writes };
         AdmissionConditions {
             lacks_memory: self.lacks_memory(now_ms),
             awaits_snapshot: self.pauses_puts(),
-            queued_bytes: self.requests.queued_bytes(kind == WriteKind::Renewal),
+            queued_bytes: self.requests.queued_bytes(class),
             is_leader: self.is_leader(),
             has_leader: self.leadership.leader.is_some(),
             is_unavailable: self.requests.is_unavailable(self.timing(), self.latency.now_ms()),
@@ -178,7 +182,7 @@ impl<R> Replica<R> {
     /// Commands that would have to wait are rejected too, so that they wait at the follower.
     fn batch_rejection(
         &self,
-        is_renewal: bool,
+        class: BatchClass,
         commands: &Bytes,
         now_ms: u64,
     ) -> Option<RequestFailure> {
@@ -206,7 +210,7 @@ impl<R> Replica<R> {
         // `needed` decodes the batch, so it is called only if puts would have to wait.
         let backpressure_for =
             |kind| self.requests.flow().admit(kind, 0, &self.conditions(kind, now_ms)).err();
-        let reason = if is_renewal {
+        let reason = if class == BatchClass::Renewals {
             backpressure_for(WriteKind::Renewal)
         } else {
             let put_backpressure =
@@ -231,7 +235,7 @@ impl<R> Replica<R> {
         commands: &Bytes,
         now_ms: u64,
     ) {
-        match self.batch_rejection(origin.is_none() && are_renewals(commands), commands, now_ms) {
+        match self.batch_rejection(BatchClass::of_forwarded(origin, commands), commands, now_ms) {
             Some(failure) => self.output.send(from, PeerMessage::ForwardReply { id, failure }),
             None => self.requests.write_forwarded(
                 (from, id),
@@ -245,7 +249,7 @@ impl<R> Replica<R> {
 
     /// Queues a command that a follower delegates, or rejects it.
     pub(super) fn delegate_received(&mut self, from: NodeId, id: u64, command: Bytes, now_ms: u64) {
-        let failure = self.batch_rejection(false, &command, now_ms);
+        let failure = self.batch_rejection(BatchClass::Writes, &command, now_ms);
         self.requests.write_delegated((from, id), command, failure, &mut self.output, now_ms);
     }
 

@@ -11,6 +11,7 @@ use super::Replica;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::apply::FinalizeStatus;
 use crate::replica::capacity::{ClusterLogSpace, MemoryPressure, MemoryUsage};
+use crate::replica::flow::BatchClass;
 use crate::replica::message::{MemberCondition, PeerMessage};
 use crate::replica::report::{MemberProgress, MemberStatusReport};
 use crate::replica::status::{
@@ -237,7 +238,7 @@ impl<R> Replica<R> {
 /// Memory and disk capacity.
 impl<R> Replica<R> {
     pub(super) fn memory_usage(&self) -> MemoryUsage {
-        MemoryUsage::of(self.store(), &self.raft, self.is_loading())
+        MemoryUsage::of(self.store(), &self.raft).with_loading(self.is_loading())
     }
 
     pub(super) fn memory_pressure(&self) -> MemoryPressure {
@@ -286,7 +287,9 @@ impl<R> Replica<R> {
     /// Returns whether a write waits to be proposed or forwarded.
     #[must_use]
     pub fn has_queued_writes(&self) -> bool {
-        self.requests.queued_bytes(false) + self.requests.queued_bytes(true) > 0
+        self.requests.queued_bytes(BatchClass::Writes)
+            + self.requests.queued_bytes(BatchClass::Renewals)
+            > 0
     }
 
     /// Returns whether so many writes are unapplied that a new transaction may find much more data

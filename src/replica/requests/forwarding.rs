@@ -24,10 +24,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::PendingRequests;
-use super::writes::{BatchClass, PositionNotice, WriteBatch, WriteWaiter};
+use super::writes::{PositionNotice, RenewalSelection, WriteBatch, WriteWaiter};
 use crate::replica::context::{LeadershipView, ReplicaContext};
 use crate::replica::failure::RequestFailure;
-use crate::replica::flow::BatchRoute;
+use crate::replica::flow::{BatchClass, BatchRoute};
 use crate::replica::message::{BatchPosition, ForwardedProposal, PeerMessage, ProposalReceipt};
 use crate::replica::output::ReplicaOutput;
 use crate::types::{BatchId, Index, NodeId};
@@ -104,7 +104,7 @@ impl<R> PendingRequests<R> {
     }
 
     fn next_to_forward(&mut self, now_ms: u64) -> Option<WriteBatch<R>> {
-        let renewals = self.writes.next_renewals(BatchRoute::Link, false, now_ms);
+        let renewals = self.writes.next_renewals(BatchRoute::Link, RenewalSelection::Due, now_ms);
         renewals.or_else(|| self.writes.next_batch(BatchRoute::Link, now_ms))
     }
 
@@ -151,7 +151,7 @@ impl<R> PendingRequests<R> {
 
         self.writes.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {
-            self.writes.flow.batch_accepted(false);
+            self.writes.flow.batch_accepted(BatchClass::Writes);
         } else {
             self.forwarding.doublings = MAX_DOUBLINGS.min(self.forwarding.doublings + 1);
         }
@@ -178,7 +178,7 @@ impl<R> PendingRequests<R> {
     fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<WriteBatch<R>> {
         self.writes.received(from, id, now_ms);
         let batch = self.writes.take_forwarded(from, id)?;
-        self.writes.flow.batch_accepted(batch.class == BatchClass::Renewals);
+        self.writes.flow.batch_accepted(batch.class);
         Some(batch)
     }
 
@@ -200,7 +200,7 @@ impl<R> PendingRequests<R> {
             RequestFailure::OutcomeUnknown => self.fail(batch.waiters, failure, cx.output),
             _ => {
                 if cx.leadership.leader == Some(from) {
-                    self.writes.flow.batch_rejected(batch.class == BatchClass::Renewals, now_ms);
+                    self.writes.flow.batch_rejected(batch.class, now_ms);
                 }
                 // The leader has not appended the batch, so it is safe to send it again.
                 self.writes.push_rejected(batch);
@@ -234,7 +234,7 @@ impl<R> PendingRequests<R> {
         output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
-        let queued_bytes = self.writes.queued_bytes(false);
+        let queued_bytes = self.writes.queued_bytes(BatchClass::Writes);
         let share_bytes = Some(self.writes.flow.uncommitted.share_bytes(queued_bytes) as u32);
         if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
             output.report_bad_message(from, &error, now_ms);

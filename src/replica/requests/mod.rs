@@ -17,11 +17,11 @@ mod writes;
 
 use std::collections::VecDeque;
 
-pub(crate) use writes::{WriteBatch, WriteWaiter};
+pub(crate) use writes::{RenewalSelection, WriteBatch, WriteWaiter};
 
 use super::context::{LeaderEpoch, LeadershipView, ReplicaContext};
 use super::failure::{NotReadyReason, RequestFailure};
-use super::flow::{BatchRoute, FlowControl};
+use super::flow::{BatchClass, BatchRoute, FlowControl};
 use super::message::{BatchPosition, PeerMessage};
 use super::output::ReplicaOutput;
 use crate::raft::{Raft, ReadState};
@@ -32,7 +32,7 @@ use crate::types::{
 use forwarding::ForwardingState;
 use reads::PendingReads;
 use serving::ServingState;
-use writes::{BatchClass, PendingWrites, PositionNotice, ProposedBatch};
+use writes::{PendingWrites, PositionNotice, ProposedBatch};
 
 /// The extra time for which a request waits while the cluster works but has a backlog. Together
 /// with the shortest call timeout, 5 s, this makes a minute.
@@ -120,10 +120,9 @@ impl<R> PendingRequests<R> {
         self.writes.copied_bytes()
     }
 
-    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the
-    /// other queued writes.
-    pub(crate) fn queued_bytes(&self, of_renewals: bool) -> usize {
-        self.writes.queued_bytes(of_renewals)
+    /// Returns the size of the writes in the queue of `class`.
+    pub(crate) fn queued_bytes(&self, class: BatchClass) -> usize {
+        self.writes.queued_bytes(class)
     }
 
     pub(crate) fn flow(&self) -> &FlowControl {
@@ -205,7 +204,7 @@ impl<R> PendingRequests<R> {
         now_ms: u64,
     ) {
         self.writes.flow.uncommitted.arrived(committed_index.0, now_ms);
-        self.propose_renewals(false, cx, now_ms);
+        self.propose_renewals(RenewalSelection::Due, cx, now_ms);
 
         let is_maintenance =
             |batch: &WriteBatch<R>| matches!(batch.waiters[..], [WriteWaiter::Maintenance]);
@@ -218,22 +217,21 @@ impl<R> PendingRequests<R> {
         self.forward_writes(cx, now_ms);
     }
 
-    /// Proposes the queued lease renewals: all if `takes_all` is set, and otherwise those that are
-    /// due. Returns whether all renewals are now in the log.
+    /// Proposes the selected lease renewals. Returns whether all renewals are now in the log.
     pub(crate) fn propose_renewals(
         &mut self,
-        takes_all: bool,
+        selection: RenewalSelection,
         cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) -> bool {
         let mut is_accepted = true;
         while cx.raft.accepts_proposals()
             && !self.awaits_upgrade
-            && let Some(batch) = self.writes.next_renewals(BatchRoute::Log, takes_all, now_ms)
+            && let Some(batch) = self.writes.next_renewals(BatchRoute::Log, selection, now_ms)
         {
             is_accepted &= self.propose(batch, cx, now_ms);
         }
-        is_accepted && self.writes.queued_bytes(true) == 0
+        is_accepted && self.writes.queued_bytes(BatchClass::Renewals) == 0
     }
 
     /// Appends a batch to the leader's log. If Raft rejects the batch, fails its requests and

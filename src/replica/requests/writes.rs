@@ -19,12 +19,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::replica::flow::{BatchRoute, FlowControl};
+use crate::replica::flow::{BatchClass, BatchRoute, FlowControl};
 use crate::replica::message::BatchPosition;
 use crate::store::max_copied_bytes;
 use crate::types::{
     BatchId, Command, CommandError, CommandIter, EncodedTxn, Entry, EntryBuilder, EntryKind, Index,
-    NodeId, Term, UserId, are_renewals, command_sizes, has_upgrade, inspect_commands,
+    NodeId, Term, UserId, command_sizes, has_upgrade, inspect_commands,
 };
 
 /// The largest batch. A command that is larger has a batch of its own.
@@ -86,14 +86,13 @@ impl<R> WriteWaiter<R> {
     }
 }
 
-/// Selects the limit on batches in flight that a batch counts against.
+/// Selects the queued lease renewals to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BatchClass {
-    Writes,
-    /// A part that was split off the front of a batch of writes. It counts against no limit,
-    /// because only the last part of a split batch does.
-    Part,
-    Renewals,
+pub(crate) enum RenewalSelection {
+    /// The open batch may wait for more renewals to join it.
+    Due,
+    /// The open batch is taken too.
+    All,
 }
 
 /// Commands that are proposed or forwarded together.
@@ -255,10 +254,9 @@ impl<R> PendingWrites<R> {
         }
     }
 
-    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the
-    /// other queued writes.
-    pub(super) fn queued_bytes(&self, of_renewals: bool) -> usize {
-        queued_bytes(if of_renewals { &self.renewals } else { &self.queue })
+    /// Returns the size of the writes in the queue of `class`.
+    pub(super) fn queued_bytes(&self, class: BatchClass) -> usize {
+        queued_bytes(if class == BatchClass::Renewals { &self.renewals } else { &self.queue })
     }
 
     /// Returns the size of all writes.
@@ -287,7 +285,8 @@ impl<R> PendingWrites<R> {
 
     /// Adds a single command to the open batch of its queue.
     pub(super) fn push(&mut self, waiter: WriteWaiter<R>, command: &Command, now_ms: u64) {
-        let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
+        let class = if command.is_renewal() { BatchClass::Renewals } else { BatchClass::Writes };
+        let batch = self.open_batch(class, command.len_bytes(), now_ms);
         batch.builder.push(command);
         batch.copied_bytes += command.txn().map_or(0, max_copied_bytes);
         batch.waiters.push(waiter);
@@ -295,7 +294,7 @@ impl<R> PendingWrites<R> {
 
     /// Adds the encoded transaction of a client.
     pub(super) fn push_txn(&mut self, waiter: WriteWaiter<R>, txn: EncodedTxn<'_>, now_ms: u64) {
-        let batch = self.open_batch(false, txn.len_bytes(), now_ms);
+        let batch = self.open_batch(BatchClass::Writes, txn.len_bytes(), now_ms);
         batch.builder.push_txn(txn);
         batch.copied_bytes += max_copied_bytes(txn.request);
         batch.waiters.push(waiter);
@@ -311,7 +310,7 @@ impl<R> PendingWrites<R> {
         now_ms: u64,
     ) {
         let user_bytes = user.map_or(0, |user| replies.len() * size_of_val(&user));
-        let batch = self.open_batch(false, commands.len() + user_bytes, now_ms);
+        let batch = self.open_batch(BatchClass::Writes, commands.len() + user_bytes, now_ms);
         match user {
             Some(user) => batch.builder.push_encoded_with_user(user, commands),
             None => batch.builder.push_encoded(commands, replies.len() as u32),
@@ -339,8 +338,8 @@ impl<R> PendingWrites<R> {
             return Err(CommandError::Upgrade);
         }
 
-        let is_renewal = origin.is_none() && are_renewals(commands);
-        let batch = self.open_batch(is_renewal, commands.len(), now_ms);
+        let class = BatchClass::of_forwarded(origin, commands);
+        let batch = self.open_batch(class, commands.len(), now_ms);
         if let Some(origin) = origin {
             batch.builder.push(&Command::Batch(BatchId { origin, number: id }));
         }
@@ -369,16 +368,15 @@ impl<R> PendingWrites<R> {
         self.renewals.drain(..).chain(self.queue.drain(..)).collect()
     }
 
-    /// Takes the next batch of renewals, unless it must wait. With `takes_all`, the open batch does
-    /// not wait for more renewals to join it.
+    /// Takes the next batch of renewals, unless it must wait.
     pub(super) fn next_renewals(
         &mut self,
         route: BatchRoute,
-        takes_all: bool,
+        selection: RenewalSelection,
         now_ms: u64,
     ) -> Option<WriteBatch<R>> {
         let is_old = now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS;
-        let is_closed = takes_all || is_old || self.renewals.len() > 1;
+        let is_closed = selection == RenewalSelection::All || is_old || self.renewals.len() > 1;
         let in_flight = self.in_flight(BatchClass::Renewals);
 
         let is_due = self.flow.admit_renewals(route, in_flight, is_closed, now_ms);
@@ -633,10 +631,12 @@ impl<R> PendingWrites<R> {
     /// `len_bytes` more.
     fn open_batch(
         &mut self,
-        is_renewal: bool,
+        class: BatchClass,
         len_bytes: usize,
         now_ms: u64,
     ) -> &mut WriteBatch<R> {
+        let is_renewal = class == BatchClass::Renewals;
+
         // Preallocate a quarter more than the last batch had. Under load, batches have similar
         // sizes, and growing the buffer copies its commands again. Without the margin, every other
         // batch would have to grow.
@@ -644,10 +644,7 @@ impl<R> PendingWrites<R> {
         let expected_bytes =
             if is_busy { (self.last_bytes / 4 * 5).min(MAX_BATCH_BYTES) } else { 0 };
 
-        let (queue, class) = match is_renewal {
-            true => (&mut self.renewals, BatchClass::Renewals),
-            false => (&mut self.queue, BatchClass::Writes),
-        };
+        let queue = if is_renewal { &mut self.renewals } else { &mut self.queue };
 
         let is_open = |batch: &WriteBatch<R>| {
             batch.builder.len_bytes() + len_bytes <= MAX_BATCH_BYTES
@@ -866,16 +863,20 @@ mod tests {
             (PendingWrites::new(0), PendingWrites::new(0));
         for writes in [&mut follower, &mut leader] {
             (0..64).for_each(|_| writes.push(WriteWaiter::Local(0), &set("a", 1 << 20), 0));
-            assert_eq!(writes.queued_bytes(true), 0);
+            assert_eq!(writes.queued_bytes(BatchClass::Renewals), 0);
         }
         forward(&mut follower);
         follower.push(WriteWaiter::Local(1), &renewal(), 0);
         assert!(follower.next_batch(BatchRoute::Link, 0).is_none(), "the link is busy");
-        let batch = follower.next_renewals(BatchRoute::Link, false, 0).expect("it does not wait");
+        let batch = follower
+            .next_renewals(BatchRoute::Link, RenewalSelection::Due, 0)
+            .expect("it does not wait");
         let (id, commands) = follower.forward(NodeId(1), batch, 0);
         leader.push_forwarded(NodeId(2), id.number, None, &commands, 0).expect("a valid batch");
         assert_eq!(
-            tickets(&leader.next_renewals(LOG, false, 0).expect("it is first").waiters),
+            tickets(
+                &leader.next_renewals(LOG, RenewalSelection::Due, 0).expect("it is first").waiters
+            ),
             [1001]
         );
     }
@@ -885,14 +886,17 @@ mod tests {
         let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for _ in 0..2 {
             writes.push(WriteWaiter::Local(0), &renewal(), 0);
-            let batch =
-                writes.next_renewals(BatchRoute::Link, false, 0).expect("few are in flight");
+            let batch = writes
+                .next_renewals(BatchRoute::Link, RenewalSelection::Due, 0)
+                .expect("few are in flight");
             writes.forward(NodeId(1), batch, 0);
         }
-        for (takes_all, now_ms) in [(true, 0), (false, MAX_BATCH_AGE_MS)] {
+        for (selection, now_ms) in
+            [(RenewalSelection::All, 0), (RenewalSelection::Due, MAX_BATCH_AGE_MS)]
+        {
             writes.push(WriteWaiter::Local(0), &renewal(), 0);
-            assert!(writes.next_renewals(BatchRoute::Link, false, 0).is_none());
-            assert!(writes.next_renewals(BatchRoute::Link, takes_all, now_ms).is_some());
+            assert!(writes.next_renewals(BatchRoute::Link, RenewalSelection::Due, 0).is_none());
+            assert!(writes.next_renewals(BatchRoute::Link, selection, now_ms).is_some());
         }
     }
 

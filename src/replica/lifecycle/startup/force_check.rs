@@ -79,6 +79,15 @@ struct CompetingMembers {
     heard_ms: Option<u64>,
 }
 
+/// The state of the address from which another server has sent its state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SenderAddress {
+    Confirmed,
+    /// The server has a new address, so it may run on a copy of a member's data directory. It does
+    /// not count as a running member.
+    Unconfirmed,
+}
+
 impl ForceCheck {
     /// Starts the check for the member in the directory that the decision describes. Returns `None`
     /// if that server has no cluster.
@@ -161,16 +170,20 @@ impl ForceCheck {
 
     /// Handles another server's state request, and returns the response.
     pub(super) fn handle_request(&mut self, request: &DiscoveryRequest) -> Bytes {
-        self.record_state(&request.from, request.former_addr.is_some());
+        let address = match request.former_addr {
+            Some(_) => SenderAddress::Unconfirmed,
+            None => SenderAddress::Confirmed,
+        };
+        self.record_state(&request.from, address);
         self.reply()
     }
 
     pub(super) fn handle_response(&mut self, reply: &DiscoveryReply) {
-        self.record_state(&reply.from, false);
+        self.record_state(&reply.from, SenderAddress::Confirmed);
     }
 
     /// Records the state of another server, and whether it blocks the forced recovery.
-    fn record_state(&mut self, server: &ServerDescription, is_unconfirmed: bool) {
+    fn record_state(&mut self, server: &ServerDescription, address: SenderAddress) {
         if let Some(survivors) = &mut self.survivors {
             return survivors.record(server);
         }
@@ -178,7 +191,8 @@ impl ForceCheck {
         let Some(other) = server.as_member() else { return };
         let own = &self.state;
         let is_member = other.cluster == own.cluster;
-        let is_running = is_member && other.forcing.is_none() && !is_unconfirmed;
+        let is_running =
+            is_member && other.forcing.is_none() && address == SenderAddress::Confirmed;
         if is_running {
             self.running.insert(server.id);
         }
