@@ -80,6 +80,7 @@ pub use input::ReplicaInput;
 pub use lifecycle::membership::foreign_members::ForeignMember;
 #[cfg(feature = "searches")]
 pub use lifecycle::membership::join::random as random_bootstraps;
+pub use lifecycle::membership::reconfiguration::admission::RemovalMode;
 pub use lifecycle::membership::reconfiguration::rejection::LeaveError;
 pub use lifecycle::membership::recovery::{
     MemberLog, RecoveryBlocker, RecoveryOrder, RecoveryPlan,

@@ -6,7 +6,7 @@ use crate::history::CallResult;
 use crate::plan::BootstrapMode;
 use crate::violation::{CheckedProperty, PropertyViolation};
 use crate::world::SimBackup;
-use mokv::replica::{ClusterWaitReason, NotReadyReason, ServerRole};
+use mokv::replica::{ClusterWaitReason, NotReadyReason, RemovalMode, ServerRole};
 use mokv::types::{
     AcceptorState, ClusterId, ClusterMember, DiscoveryReply, DiscoveryRequest, Index,
     LifecycleState, NodeId, PaxosBallot, Revision, SearchingState, ServerDescription, StoreFormat,
@@ -43,7 +43,7 @@ fn leave(cluster: &mut TestCluster, at: usize) {
     cluster.world.invariants.allow_removal(cluster.id(at));
     while !cluster.world.hosts[at].is_retired {
         cluster
-            .with_replica(at, |replica, now_ms| replica.leave(true, now_ms))
+            .with_replica(at, |replica, now_ms| replica.leave(RemovalMode::Forced, now_ms))
             .expect("it may leave");
         cluster.run_for(100);
     }
@@ -158,7 +158,7 @@ fn a_first_member_that_was_removed_while_down_does_not_bootstrap() {
     cluster.stop(0);
     cluster.run_for(10_000);
     while !cluster
-        .with_replica(1, |replica, now_ms| replica.remove(id, true, now_ms))
+        .with_replica(1, |replica, now_ms| replica.remove(id, RemovalMode::Forced, now_ms))
         .expect("it is dead")
     {
         cluster.run_for(100);

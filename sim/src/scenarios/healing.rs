@@ -6,8 +6,8 @@ use std::assert_matches;
 use super::cluster::TestCluster;
 use crate::disk::ExpectedRecovery;
 use crate::host::ProcessState;
-use mokv::replica::ServerRole;
 use mokv::replica::lifecycle::startup::StartRemedy;
+use mokv::replica::{RemovalMode, ServerRole};
 use mokv::storage::{BLOCK_BYTES, FileName, SegmentId};
 use mokv::types::NodeId;
 
@@ -301,8 +301,9 @@ fn a_learner_that_never_starts_adds_no_redundancy_even_if_it_is_promoted() {
             cluster.world.invariants.allow_removal(id);
             let is_removed = (0..60).any(|_| {
                 cluster.run_for(250);
-                cluster.with_replica(leader, |replica, now_ms| replica.remove(id, true, now_ms))
-                    == Ok(true)
+                cluster.with_replica(leader, |replica, now_ms| {
+                    replica.remove(id, RemovalMode::Forced, now_ms)
+                }) == Ok(true)
             });
             assert!(is_removed);
         };

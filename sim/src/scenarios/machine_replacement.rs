@@ -1,6 +1,8 @@
 //! Scenarios in which machines are replaced by new ones with different names, as in an auto-scaling
 //! group. No operator intervenes.
 
+use mokv::replica::RemovalMode;
+
 use super::cluster::TestCluster;
 use crate::plan::BootstrapMode;
 
@@ -103,7 +105,11 @@ fn a_follower_forwards_the_removal_of_a_dead_voter_whose_vote_a_learner_takes() 
 
     for is_done in [false, true] {
         assert_eq!(
-            cluster.with_replica(asked, |replica, now_ms| replica.remove(id, false, now_ms)),
+            cluster.with_replica(asked, |replica, now_ms| replica.remove(
+                id,
+                RemovalMode::Normal,
+                now_ms
+            )),
             Ok(is_done)
         );
         cluster.run_for(500);

@@ -47,7 +47,7 @@ use self::cluster::{DEAD_AFTER_MS, TestCluster};
 use crate::history::{CallResult, ClientCall, WorkloadKey};
 use crate::plan::BootstrapMode;
 use mokv::gossip::{self, GossipState};
-use mokv::replica::{LeaveError, ServerRole};
+use mokv::replica::{LeaveError, RemovalMode, ServerRole};
 use mokv::types::Revision;
 
 /// The factor by which the operations of a slow disk take longer.
@@ -353,7 +353,7 @@ fn of_two_members_that_leave_one_stays_where_too_few_voters_would_remain() {
     let leaving = cluster.followers()[..2].to_vec();
     for at in &leaving {
         assert_eq!(
-            cluster.with_replica(*at, |replica, now_ms| replica.leave(false, now_ms)),
+            cluster.with_replica(*at, |replica, now_ms| replica.leave(RemovalMode::Normal, now_ms)),
             Ok(false)
         );
     }
@@ -362,7 +362,7 @@ fn of_two_members_that_leave_one_stays_where_too_few_voters_would_remain() {
     assert_eq!(cluster.voter_count(), 3);
     let member = cluster.voters()[0];
     assert_eq!(
-        cluster.with_replica(member, |replica, now_ms| replica.leave(false, now_ms)),
+        cluster.with_replica(member, |replica, now_ms| replica.leave(RemovalMode::Normal, now_ms)),
         refused
     );
 }
@@ -375,20 +375,26 @@ fn the_leader_removes_a_dead_member_when_an_operator_asks_for_it() {
     let leader_id = cluster.id(leader);
     let id = cluster.id(follower);
     cluster.world.invariants.allow_removal(id);
-    let remove = |at: usize, cluster: &mut TestCluster, id, is_forced| {
-        cluster.with_replica(at, |replica, now_ms| replica.remove(id, is_forced, now_ms))
+    let remove = |at: usize, cluster: &mut TestCluster, id, mode| {
+        cluster.with_replica(at, |replica, now_ms| replica.remove(id, mode, now_ms))
     };
-    assert_eq!(remove(follower, &mut cluster, leader_id, true), Err(LeaveError::Alive));
-    assert_eq!(remove(leader, &mut cluster, leader_id, true), Err(LeaveError::Alive));
-    assert_eq!(remove(leader, &mut cluster, id, true), Err(LeaveError::Alive));
+    assert_eq!(
+        remove(follower, &mut cluster, leader_id, RemovalMode::Forced),
+        Err(LeaveError::Alive)
+    );
+    assert_eq!(
+        remove(leader, &mut cluster, leader_id, RemovalMode::Forced),
+        Err(LeaveError::Alive)
+    );
+    assert_eq!(remove(leader, &mut cluster, id, RemovalMode::Forced), Err(LeaveError::Alive));
     cluster.stop(follower);
     cluster.run_for(15_000);
     assert_eq!(cluster.voter_count(), 3, "its death changes nothing");
     let refused = Err(LeaveError::TooFewVoters { remaining: 2, min_voters: 3 });
-    assert_eq!(remove(leader, &mut cluster, id, false), refused);
-    assert_eq!(remove(leader, &mut cluster, id, true), Ok(false));
+    assert_eq!(remove(leader, &mut cluster, id, RemovalMode::Normal), refused);
+    assert_eq!(remove(leader, &mut cluster, id, RemovalMode::Forced), Ok(false));
     cluster.run_for(500);
-    assert_eq!(remove(leader, &mut cluster, id, true), Ok(true));
+    assert_eq!(remove(leader, &mut cluster, id, RemovalMode::Forced), Ok(true));
     assert_eq!(cluster.voter_count(), 2);
 }
 
@@ -411,7 +417,11 @@ fn a_follower_forwards_a_transfer_and_a_removal() {
     cluster.run_for(15_000);
     for is_done in [false, true] {
         assert_eq!(
-            cluster.with_replica(asked, |replica, now| replica.remove(id, true, now)),
+            cluster.with_replica(asked, |replica, now| replica.remove(
+                id,
+                RemovalMode::Forced,
+                now
+            )),
             Ok(is_done)
         );
         cluster.run_for(500);
@@ -504,5 +514,7 @@ fn a_joiner_does_not_cost_the_quorum_while_a_voter_is_dead() {
 fn leave(cluster: &mut TestCluster, at: usize) {
     let id = cluster.id(at);
     cluster.world.invariants.allow_removal(id);
-    cluster.with_replica(at, |replica, now_ms| replica.leave(true, now_ms)).expect("it may leave");
+    cluster
+        .with_replica(at, |replica, now_ms| replica.leave(RemovalMode::Forced, now_ms))
+        .expect("it may leave");
 }

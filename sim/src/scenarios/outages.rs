@@ -4,8 +4,8 @@
 use super::cluster::{DEAD_AFTER_MS, TestCluster};
 use super::recovery::BACKUP_REVISION;
 use crate::plan::BootstrapMode;
-use mokv::replica::AdviceNote;
 use mokv::replica::lifecycle::startup::StartRemedy;
+use mokv::replica::{AdviceNote, RemovalMode};
 
 const OUTAGE_MS: u64 = DEAD_AFTER_MS + 20_000;
 
@@ -136,7 +136,7 @@ fn a_scale_down_beside_a_dead_member_leaves_three_voters() {
         cluster.run_for(12_000);
         cluster.world.invariants.allow_removal(cluster.id(at));
         cluster
-            .with_replica(at, |replica, now_ms| replica.leave(true, now_ms))
+            .with_replica(at, |replica, now_ms| replica.leave(RemovalMode::Forced, now_ms))
             .expect("it may leave");
         cluster.run_until("it has left", |cluster| !cluster.is_running(at));
     }

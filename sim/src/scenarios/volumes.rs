@@ -5,6 +5,7 @@ use super::cluster::{DEAD_AFTER_MS, TestCluster};
 use super::recovery::BACKUP_REVISION;
 use crate::disk::DirImage;
 use crate::plan::BootstrapMode;
+use mokv::replica::RemovalMode;
 use mokv::types::NodeId;
 
 /// An unmounted volume: the files of a server, and that server's id.
@@ -54,8 +55,9 @@ impl TestCluster {
     fn remove_dead(&mut self, id: NodeId) {
         self.world.invariants.allow_removal(id);
         self.run_for(15_000);
-        let asked =
-            self.with_replica(self.leader(), |replica, now_ms| replica.remove(id, true, now_ms));
+        let asked = self.with_replica(self.leader(), |replica, now_ms| {
+            replica.remove(id, RemovalMode::Forced, now_ms)
+        });
         assert_eq!(asked, Ok(false));
         self.until_removed(id);
     }

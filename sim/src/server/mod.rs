@@ -36,7 +36,8 @@ use super::workload::SimRequestId;
 use mokv::prng::Prng;
 use mokv::replica::lifecycle::startup::{self, ShutdownReason};
 use mokv::replica::{
-    self, DiskQueue, FileRead, PeerMessage, Replica, ReplicaEvent, ReplicaResponse, TraceStep,
+    self, DiskQueue, FileRead, PeerMessage, RemovalMode, Replica, ReplicaEvent, ReplicaResponse,
+    TraceStep,
 };
 use mokv::service::{self, AuthJob, CallId, ClientLimits, ClientService, ExecutorLayout, Request};
 use mokv::storage::{DiskOp, FileName, SnapshotSource};
@@ -482,14 +483,14 @@ impl SimServer {
             ProcessInput::Leave => {
                 // The last voter and a server without a cluster reject the request, which is
                 // expected.
-                let _ = service.tamper().leave(true, now_ms);
+                let _ = service.tamper().leave(RemovalMode::Forced, now_ms);
             }
             ProcessInput::FinalizeUpgrade => drop(service.tamper().finalize_upgrade(now_ms)),
             ProcessInput::CancelLeave => service.tamper().cancel_removal(None),
             ProcessInput::Remove(id) => {
                 // A server rejects the removal if it has no leader or the member is alive, which is
                 // expected.
-                let _ = service.tamper().remove(id, true, now_ms);
+                let _ = service.tamper().remove(id, RemovalMode::Forced, now_ms);
             }
             ProcessInput::Change(mut change) => {
                 service.tamper().request_member_change(&mut change, now_ms)

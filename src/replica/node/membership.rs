@@ -13,6 +13,7 @@ use crate::replica::lifecycle::membership::fencing::predecessor_for;
 use crate::replica::lifecycle::membership::foreign_members::ForeignMember;
 use crate::replica::lifecycle::membership::leave::is_alive;
 use crate::replica::lifecycle::membership::member_api::member_entries;
+use crate::replica::lifecycle::membership::reconfiguration::admission::RemovalMode;
 use crate::replica::lifecycle::membership::reconfiguration::rejection::LeaveError;
 use crate::replica::lifecycle::membership::recovery::{RecoveryBlocker, RecoveryPlan};
 use crate::replica::lifecycle::membership::{ClusterMembership, role_note};
@@ -240,9 +241,9 @@ impl<R> Replica<R> {
     /// A removal that has begun may still complete.
     ///
     /// # Errors
-    /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one
-    /// remaining voter is enough.
-    pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
+    /// When there is no cluster to leave, or too few voters would remain.
+    pub fn leave(&mut self, mode: RemovalMode, now_ms: u64) -> Result<bool, LeaveError> {
+        let is_forced = mode == RemovalMode::Forced;
         self.with_membership(now_ms, |membership, cx| membership.leave_tracker.leave(is_forced, cx))
     }
 
@@ -260,7 +261,13 @@ impl<R> Replica<R> {
     ///
     /// # Errors
     /// When no leader accepts the request, the member is alive, or too few voters would remain.
-    pub fn remove(&mut self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
+    pub fn remove(
+        &mut self,
+        id: NodeId,
+        mode: RemovalMode,
+        now_ms: u64,
+    ) -> Result<bool, LeaveError> {
+        let is_forced = mode == RemovalMode::Forced;
         self.with_membership(now_ms, |membership, cx| {
             membership.leave_tracker.remove(id, is_forced, cx)
         })

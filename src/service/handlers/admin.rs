@@ -3,7 +3,9 @@
 
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
-use crate::replica::{CapacityAlarms, FinalizeStatus, LeaveError, MAX_SKEW_MS, ReplicaEvent};
+use crate::replica::{
+    CapacityAlarms, FinalizeStatus, LeaveError, MAX_SKEW_MS, RemovalMode, ReplicaEvent,
+};
 use crate::service::context::{
     CallStream, HandlerContext, HandlerReply, HandlerResult, POLL_MS, StreamStep, Suspend,
 };
@@ -213,7 +215,8 @@ pub(crate) fn begin_removal<Q, R: 'static>(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<Q, R>> {
     cx.replica.event(ReplicaEvent::RemovalRequested(member));
-    let removal = RemovalStream { member, is_forced, respond, is_finished: false };
+    let mode = if is_forced { RemovalMode::Forced } else { RemovalMode::Normal };
+    let removal = RemovalStream { member, mode, respond, is_finished: false };
     match removal.request_removal(cx) {
         Ok(_) => Ok(HandlerReply::Stream(Box::new(removal))),
         Err(LeaveError::NotLeader) => Err(not_leader(cx)),
@@ -225,7 +228,7 @@ pub(crate) fn begin_removal<Q, R: 'static>(
 /// ends earlier.
 struct RemovalStream<R> {
     member: Option<NodeId>,
-    is_forced: bool,
+    mode: RemovalMode,
     respond: fn(&HandlerContext<'_>) -> R,
     is_finished: bool,
 }
@@ -234,8 +237,8 @@ impl<R> RemovalStream<R> {
     /// Requests the removal, and returns whether it is complete.
     fn request_removal(&self, cx: &mut HandlerContext<'_>) -> Result<bool, LeaveError> {
         match self.member {
-            Some(id) => cx.replica.remove(id, self.is_forced, cx.now_ms),
-            None => cx.replica.leave(self.is_forced, cx.now_ms),
+            Some(id) => cx.replica.remove(id, self.mode, cx.now_ms),
+            None => cx.replica.leave(self.mode, cx.now_ms),
         }
     }
 }

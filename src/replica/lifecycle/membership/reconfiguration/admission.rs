@@ -83,6 +83,15 @@ pub(crate) enum MembershipRequest<'a> {
     EtcdApi(&'a MemberChange),
 }
 
+/// Selects whether a requested removal must respect `min-voters`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemovalMode {
+    /// At least `min-voters` voters must remain.
+    Normal,
+    /// One remaining voter is enough.
+    Forced,
+}
+
 /// The reason for a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RemovalCause {
