@@ -34,7 +34,7 @@ use super::trace::RunTrace;
 use super::workload::SimRequestId;
 use mokv::prng::Prng;
 use mokv::replica::lifecycle::startup::ShutdownReason;
-use mokv::replica::{self, DiskQueue, Replica, ReplicaResponse};
+use mokv::replica::{self, DiskQueue, RemovalMode, Replica, ReplicaResponse};
 use mokv::service::{self, AuthJob, CallId, ClientLimits, ClientService, ExecutorLayout, Request};
 use mokv::storage::DiskOp;
 use mokv::store::Version;
@@ -475,14 +475,14 @@ impl SimServer {
             ProcessInput::Leave => {
                 // The last voter and a server without a cluster reject the request, which is
                 // expected.
-                let _ = service.tamper().leave(true, now_ms);
+                let _ = service.tamper().leave(RemovalMode::Forced, now_ms);
             }
             ProcessInput::FinalizeUpgrade => drop(service.tamper().finalize_upgrade(now_ms)),
             ProcessInput::CancelLeave => service.tamper().cancel_removal(None),
             ProcessInput::Remove(id) => {
                 // A server rejects the removal if it has no leader or the member is alive, which is
                 // expected.
-                let _ = service.tamper().remove(id, true, now_ms);
+                let _ = service.tamper().remove(id, RemovalMode::Forced, now_ms);
             }
             ProcessInput::Change(mut change) => {
                 service.tamper().request_member_change(&mut change, now_ms)

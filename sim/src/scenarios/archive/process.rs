@@ -91,7 +91,7 @@ impl ArchiverProcess {
                 }
                 ArchiverAction::Report(ArchiverNotice::Lost(_)) => drop(model.seen.insert("loss")),
                 ArchiverAction::Report(ArchiverNotice::Replaced) => {
-                    drop(model.seen.insert("full volume"))
+                    model.seen.insert("full volume");
                 }
                 ArchiverAction::Report(ArchiverNotice::Retention(..)) => {}
                 ArchiverAction::End(end, known) => {

@@ -627,7 +627,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
                 carried.compacted = Some((self.timeline, revision))
             }
             ArchiverEndReason::LeaveTimeline(_) => {
-                drop(carried.rejected_timelines.insert(self.timeline))
+                carried.rejected_timelines.insert(self.timeline);
             }
         }
         self.pending_end = Some(end.clone());
