@@ -34,7 +34,6 @@
 
 mod window;
 
-use bytes::Bytes;
 use strum::IntoStaticStr;
 
 use super::capacity::adds_values;
@@ -83,7 +82,7 @@ pub(crate) enum BatchClass {
 impl BatchClass {
     /// Returns the class of the `commands` that a follower has forwarded. A follower sends renewals
     /// without a batch id, so they have no `origin`.
-    pub(crate) fn of_forwarded(origin: Option<u64>, commands: &Bytes) -> BatchClass {
+    pub(crate) fn of_forwarded(origin: Option<u64>, commands: &[u8]) -> BatchClass {
         if origin.is_none() && are_renewals(commands) {
             BatchClass::Renewals
         } else {

@@ -9,7 +9,6 @@ use super::directory::files::{DataDirFiles, DurableFileOps, EtcdMember, FolderDi
 use super::directory::layout;
 use super::directory::switch;
 use super::error::StartError;
-use super::force;
 use super::force_check::ForceCheck;
 use super::healing::HealRequester;
 use super::replica_start::{ReplicaStart, StartEvent};
@@ -172,9 +171,8 @@ impl StartSequence {
                     files.remove_if_exists(&member_dir.path(layout::STAGED))?
                 }
                 StartStep::Switch(member_dir) => {
-                    self.steps
-                        .events
-                        .extend(switch::switch(files, member_dir)?.map(StartEvent::Quarantined));
+                    let quarantine = switch::switch(files, member_dir)?;
+                    self.steps.events.extend(quarantine.map(StartEvent::Quarantined));
                 }
                 StartStep::Import => self.steps.import(files, state, advertised)?,
                 StartStep::AskToJoinMigrated(start_error) => {
@@ -191,16 +189,7 @@ impl StartSequence {
                     self.steps.events.push_back(StartEvent::RestoreIgnored);
                 }
                 StartStep::Convert(LegacyConversion::FinishForce) => {
-                    let old =
-                        (state.member_dir, state.identity.unwrap_or(self.steps.new_identity).node);
-                    let revision = force::stage_backup(
-                        files,
-                        old,
-                        advertised,
-                        &self.steps.options,
-                        &mut self.steps.prng,
-                    )?;
-                    self.steps.note_forced(revision);
+                    self.steps.finish_legacy_force(files, state, advertised)?
                 }
                 StartStep::Force => match ForceCheck::new(files, decision, &self.steps.options)? {
                     Some(check) => self.query = Some(StartupQuery::ForcedRecovery(check.into())),
@@ -208,13 +197,10 @@ impl StartSequence {
                 },
                 StartStep::Adopt => match self.steps.options.restore_without_peers(state) {
                     Some(copy) if !self.has_listened => {
-                        let own = self
-                            .steps
-                            .options
-                            .describe(self.steps.new_identity.node, &advertised.addr);
-                        self.query = Some(StartupQuery::RestorePeers(
-                            RestorePeerListener::new(&own, copy, now_ms).into(),
-                        ));
+                        let node = self.steps.new_identity.node;
+                        let own = self.steps.options.describe(node, &advertised.addr);
+                        let listener = RestorePeerListener::new(&own, copy, now_ms);
+                        self.query = Some(StartupQuery::RestorePeers(listener.into()));
                     }
                     _ => self.steps.adopt(files, decision.state)?,
                 },

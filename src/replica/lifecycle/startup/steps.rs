@@ -35,7 +35,7 @@ use crate::types::{Index, Revision, StoredLogSummary};
 #[derive(Debug)]
 pub(super) struct StartStepExecutor {
     pub(super) options: StartOptions,
-    pub(super) prng: Prng,
+    prng: Prng,
     /// The wall-clock time at which the start began.
     unix_ms: u64,
     /// The identity that the server gets if the directory has none, or if it heals.
@@ -188,7 +188,20 @@ impl StartStepExecutor {
         Ok(())
     }
 
-    pub(super) fn note_forced(&mut self, revision: Revision) {
+    /// Completes a forced recovery that release 0.3.0 has begun.
+    pub(super) fn finish_legacy_force(
+        &mut self,
+        files: &mut impl DataDirFiles,
+        state: &DataDirScan,
+        advertised: &AdvertisedAddress,
+    ) -> Result<(), StartError> {
+        let old = (state.member_dir, state.identity.unwrap_or(self.new_identity).node);
+        let revision = force::stage_backup(files, old, advertised, &self.options, &mut self.prng)?;
+        self.note_forced(revision);
+        Ok(())
+    }
+
+    fn note_forced(&mut self, revision: Revision) {
         self.has_forced = true;
         self.options.recovery = None;
         self.events.push_back(StartEvent::Forced(revision));
