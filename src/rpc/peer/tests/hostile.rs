@@ -140,7 +140,7 @@ fn links_and_push_pulls_over_their_limits_are_rejected_and_open_links_stay_up() 
             busy
         );
 
-        let mut idle_askers = Vec::new();
+        let mut idle_requesters = Vec::new();
         for _ in 0..MAX_INBOUND_PUSH_PULLS {
             let requester = non_member(C, None);
             let called =
