@@ -238,7 +238,7 @@ impl Client {
                         && (logins == 0 || failure.is_outdated_token() && logins < MAX_LOGINS) =>
                 {
                     invalid_session = Some(used_session);
-                    logins = logins + 1;
+                    logins += 1;
                 }
                 (result, _) => return Ok(result),
             }

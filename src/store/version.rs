@@ -105,7 +105,7 @@ impl Version {
         if lease != 0 {
             header |= HAS_LEASE;
             numbers[count] = lease.to_le_bytes();
-            count = count + 1;
+            count += 1;
         }
 
         let parts = [numbers[..count].as_flattened(), key, value.unwrap_or_default()];

@@ -283,7 +283,7 @@ impl FeedSource {
             match send(with_token(session.token.clone())).await.map_err(to_failure) {
                 Err(failure) if session.is_invalidated_by(&failure) && logins < MAX_LOGINS => {
                     invalid_session = Some(session);
-                    logins = logins + 1;
+                    logins += 1;
                 }
                 result => return result,
             }

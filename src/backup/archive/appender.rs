@@ -315,7 +315,7 @@ impl SegmentAppender {
     /// Drops the pending segment, whose revisions are now in the bucket.
     fn complete_pending(&mut self) {
         let pending = self.pending.take().expect("a segment was taken");
-        self.stored_count = self.stored_count + 1;
+        self.stored_count += 1;
         self.stored_revision = pending.header.extent.last_revision();
     }
 

@@ -289,7 +289,7 @@ impl TimelineCatalog {
             if next.is_some() && object.extent.last_revision() < oldest {
                 break;
             } else if next.is_none_or(fits) {
-                kept = kept - 1;
+                kept -= 1;
                 last_kept = index;
                 self.objects[kept] = object;
             }

@@ -445,8 +445,8 @@ impl<F: Read + Seek + Send + 'static> EventSource for StagedSegments<F> {
         };
         let mut bytes = vec![0; len];
         self.file.read_exact(&mut bytes)?;
-        self.next_index = self.next_index + 1;
-        self.read_bytes = self.read_bytes + len as u64;
+        self.next_index += 1;
+        self.read_bytes += len as u64;
         let content = ArchiveSegment::take(&mut Bytes::from(bytes))
             .and_then(|segment| segment.content_unvalidated());
         let changes = content.map_err(io::Error::other)?.changes;

@@ -340,7 +340,7 @@ impl SegmentBuilder {
 
     fn push(&mut self, segment: ArchiveSegment) {
         self.previous = Some(segment.header);
-        self.closed_count = self.closed_count + 1;
+        self.closed_count += 1;
         self.closed.push_back(segment);
     }
 

@@ -136,7 +136,7 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
         }
 
         if line.is_empty() {
-            part = part + 1;
+            part += 1;
             lone_comment = lone_comment.or(comment.take());
             is_empty = true;
             continue;

@@ -227,7 +227,7 @@ mod tests {
                     self.flights.pop_front_if(|it| it.2 <= now_ms)
                 {
                     self.window.arrived(number, now_ms);
-                    moved_bytes = moved_bytes + bytes;
+                    moved_bytes += bytes;
                     longest_ms = longest_ms.max(now_ms - sent_ms);
                 }
                 while let Some(max_bytes) = self.window.batch_bytes()

@@ -135,7 +135,7 @@ impl CallCounters {
         };
 
         self.total = self.total.decayed(DECAY_FACTOR);
-        self.covered_ms = self.covered_ms * DECAY_FACTOR;
+        self.covered_ms *= DECAY_FACTOR;
         for table in [&mut self.clients, &mut self.prefixes, &mut self.keys] {
             table.decay(DECAY_FACTOR);
         }

@@ -107,7 +107,7 @@ impl LoadTable {
     pub(super) fn decay(&mut self, factor: f64) {
         self.0.retain(|row| {
             row.usage = row.usage.decayed(factor);
-            row.example_margin = row.example_margin * factor;
+            row.example_margin *= factor;
             row.usage.weight() >= MIN_AMOUNT
         });
     }

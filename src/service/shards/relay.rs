@@ -194,7 +194,7 @@ impl EventRelay {
             .events
             .pop_front_if(|(_, next)| bytes < max_bytes || next.version.revision() == last)
         {
-            bytes = bytes + size(&event);
+            bytes += size(&event);
             last = event.version.revision();
             taken.push((slot, event));
         }

@@ -37,7 +37,7 @@ impl SoloCluster {
                 *sum = (sum.0 + entry.keys, sum.1 + entry.size_bytes);
             }
             request.from = response.next;
-            calls = calls + 1;
+            calls += 1;
         }
         (sums, calls)
     }

@@ -51,7 +51,7 @@ fn a_new_quota_pauses_while_it_sums_many_keys() {
     let mut pauses = 0;
     while applied.is_none() {
         applied = store.resume(store.work() + 100);
-        pauses = pauses + 1;
+        pauses += 1;
     }
     assert!(pauses > 5, "{pauses}");
     assert_eq!(store.quotas()[0].used_bytes, 10_000 * (7 + 128));

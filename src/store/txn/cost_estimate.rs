@@ -98,7 +98,7 @@ impl Store {
                 let end = upper_bound(&range.range_end);
                 let deleted = self.sorted_index().count_with_tombstones(start, end, &self.work)
                     - self.count_live(start, end);
-                skipped = skipped + deleted;
+                skipped += deleted;
                 max_skipped = max_skipped.max(deleted);
             }
 

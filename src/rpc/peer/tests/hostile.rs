@@ -145,10 +145,13 @@ fn links_and_push_pulls_over_their_limits_are_rejected_and_open_links_stay_up() 
             let requester = non_member(C, None);
             let called =
                 dial_peer(&requester, &b.target(), ConnectionPurpose::PushPull, None).await;
-            idle_askers.push(called.expect("accepted"));
+            idle_requesters.push(called.expect("accepted"));
         }
         assert_eq!(rejection_message((ConnectionPurpose::PushPull, None, None), &b).await, busy);
-        assert!(is_closed(&idle_askers[0]).await, "an asker that asks nothing runs out of time");
+        assert!(
+            is_closed(&idle_requesters[0]).await,
+            "an asker that asks nothing runs out of time"
+        );
         assert!(a.send(B, b"undisturbed"));
         until("it came", || !b.recorded.bodies().is_empty()).await;
     });

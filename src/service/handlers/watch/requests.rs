@@ -3,7 +3,7 @@
 
 use super::compacted::ID_BYTES;
 use super::permissions::check_permission;
-use super::{NEVER, RESPONSE_OVERHEAD_BYTES, WatchStream, memory_bytes, response};
+use super::{NEVER, NO_WATCH, RESPONSE_OVERHEAD_BYTES, WatchStream, memory_bytes, response};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};

@@ -270,7 +270,7 @@ impl SortedIndex {
             for at in 0..chunk.versions.len() {
                 if let Some((_, delete)) = pairs.next_if(|(old, _)| old.ptr_eq(&chunk.versions[at]))
                 {
-                    chunk.live = chunk.live - 1;
+                    chunk.live -= 1;
                     chunk.live_since = delete.revision();
                     chunk.versions[at] = delete;
                     chunk.set_deleted(at, true);
