@@ -1,4 +1,6 @@
 //! Defines the settings of a gossip member: its identity and its timeouts.
+//!
+//! Gossip follows the SWIM paper and its extension Lifeguard. A *probe* is a ping that tests whether another member is alive. A member that fails a probe is a *suspect*, and is declared dead after the suspicion timeout. An *update* reports the state of one member. It carries that member's *incarnation*, a number that only the member raises; an update with a greater incarnation overrides earlier ones.
 
 use std::net::SocketAddr;
 
@@ -6,7 +8,7 @@ use crate::types::{AdaptiveTiming, ClusterId, NodeId};
 
 use super::limits::{MAX_LABEL_BYTES, MAX_PACKET_BYTES, MIN_PACKET_BYTES};
 
-/// The timeout of a probe on a fast network.
+/// The timeout of a direct probe on a fast network. It grows with the round-trip time, but never falls below this.
 const MIN_PROBE_TIMEOUT_MS: u64 = 200;
 
 /// The identity and addresses that this member announces when it starts.
@@ -39,8 +41,7 @@ pub struct Config {
     /// itself. Otherwise those nodes could discover it and bootstrap a new cluster with it as an
     /// initial member.
     pub is_hidden: bool,
-    /// True if the driver sends this node's packets over TCP. A missing ack is then no evidence
-    /// that UDP is blocked.
+    /// True if the driver (the code that does this node's I/O) sends its packets over TCP instead of UDP. A missing ack is then no evidence that UDP is blocked.
     pub is_tunnelled: bool,
     /// The protocol period of SWIM §3.1. This member probes one other member in each period.
     pub probe_interval_ms: u64,

@@ -23,8 +23,8 @@ pub enum GossipEffect {
         /// The whole datagram.
         bytes: Bytes,
     },
-    /// Send a request over a stream. Pass its reply to
-    /// [`push_pull_reply`](super::Gossip::handle_push_pull_reply), or call
+    /// Send a push-pull request (an exchange of whole member tables) over a stream. Pass its reply to
+    /// [`handle_push_pull_reply`](super::Gossip::handle_push_pull_reply), or call
     /// [`push_pull_failed`](super::Gossip::push_pull_failed) if there is none.
     PushPull {
         /// The destination.
@@ -37,7 +37,7 @@ pub enum GossipEffect {
     Changed(GossipMember),
 }
 
-/// The queued effects. Changes are returned first, then messages in the order of their creation.
+/// The effects that the driver has not polled yet. It receives member changes first, then messages in the order of their creation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GossipOutbox {
     /// The members that changed since the last poll. Each occurs once, so the size limit of the

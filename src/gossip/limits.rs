@@ -1,5 +1,7 @@
 //! Defines the size limits of gossip. The member table, the settings and the wire format share
 //! them, so that every valid update can be encoded.
+//!
+//! An *update* reports the state of one member. A *suspicion* is an update that says that a member has failed a probe; each further member whose own probe fails *confirms* it, which shortens the time until the suspect is declared dead. A *push-pull* exchanges whole member tables over a stream.
 
 /// The maximum number of members in the table, including this node. When the table is full, a new
 /// live member evicts the dead or left member that is closest to expiry. If there is no such

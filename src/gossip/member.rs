@@ -126,7 +126,7 @@ pub(super) struct MemberUpdate {
     pub(super) metadata: MemberMetadata,
 }
 
-/// Orders the updates about one member: the greatest wins.
+/// The incarnation and the state of an update, compared in that order. Of two updates about one member, the one with the greater pair wins.
 pub(super) type UpdatePrecedence = (u64, GossipState);
 
 impl ReportedStatus {

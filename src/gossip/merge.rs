@@ -1,5 +1,7 @@
 //! Merges membership updates into the member table, and refutes wrong updates about this node.
 //! Updates come from other members or from this node's own failure detector.
+//!
+//! An update reports the state of one member at an *incarnation*, a number that only that member raises. The update with the greater incarnation takes *precedence*; at equal incarnations, the order is alive, suspect, dead, left. A node *refutes* an update about itself by broadcasting its own entry with a greater incarnation.
 
 use std::cmp::Ordering;
 
@@ -22,7 +24,7 @@ impl Gossip {
     pub(super) fn merge(&mut self, update: MemberUpdate, now_ms: u64) {
         let id = update.id;
 
-        // A refutation must be able to exceed the highest incarnation that it refutes.
+        // An alive update may have an incarnation one above the limit. Otherwise a member could not refute a suspicion that has exactly the limit.
         let is_refutation = update.status == ReportedStatus::Alive;
         let max_incarnation = if is_refutation { MAX_INCARNATION + 1 } else { MAX_INCARNATION };
         if update.incarnation > max_incarnation {
@@ -82,10 +84,10 @@ impl Gossip {
             Ordering::Equal | Ordering::Greater => {
                 // An alive update with this node's id but another address may come from a second
                 // process with a copy of the data directory.
-                if let Some(at) =
-                    self.conflicting_addr(update).filter(|_| update.status == ReportedStatus::Alive)
+                if update.status == ReportedStatus::Alive
+                && let Some(other_addr) = self.conflicting_addr(update)
                 {
-                    self.query_duplicate(at, now_ms);
+                self.query_duplicate(other_addr, now_ms);
                 }
 
                 self.counters.refutations += 1;

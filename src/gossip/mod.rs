@@ -1,6 +1,6 @@
 //! Discovers members and detects failures: SWIM with Lifeguard, as a pure state machine.
 //!
-//! Every member keeps a table of all members. Three mechanisms keep the tables correct:
+//! Every member keeps a table of all members. An *update* reports the state of one member (alive, suspect, dead or left) together with its *incarnation*, a number that only that member raises. An update with a greater incarnation overrides earlier ones. Three mechanisms keep the tables correct:
 //!
 //! - **Detection** (`probe`, `relay`). In each period, a member pings one other, in shuffled order.
 //!   If no ack arrives, it asks k others to ping the target too, in case only the direct path is

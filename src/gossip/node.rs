@@ -1,5 +1,7 @@
 //! Defines the [`Gossip`] state machine: its state, its inputs and how it builds packets. Its other
 //! methods are in `periodic` (timers), `merge` (updates) and `push_pull` (full state sync).
+//!
+//! The protocol is SWIM with Lifeguard. The *driver* is the calling code, which owns the clock and the sockets. A *probe* pings one member, directly and then through other members (*helpers*), to test whether it is alive. An *update* reports the state of one member, and a *broadcast* is an update that is queued to be piggybacked on outgoing packets. A *push-pull* exchanges whole member tables over a stream. A *seed* is a configured address through which a node joins.
 
 use crate::prng::Prng;
 use crate::types::{AdaptiveTiming, ClusterId, NodeId};
@@ -257,7 +259,7 @@ impl Gossip {
         self.unacked_pings.reset(id);
     }
 
-    /// Sets the timeouts of later probes and suspicions.
+    /// Adapts the timeouts of later probes and suspicions to the round-trip times that `timing` is based on.
     pub fn set_timing(&mut self, timing: &AdaptiveTiming) {
         self.config.set_timing(timing);
     }
@@ -292,8 +294,7 @@ impl Gossip {
         }
     }
 
-    /// Rejects a sender that has this node's id or belongs to another cluster. A hidden node also
-    /// rejects senders without a cluster.
+    /// Rejects a sender that has this node's id or belongs to another cluster. While this node [is hidden](Config::is_hidden), it also rejects senders without a cluster.
     pub(super) fn check_sender(&self, sender: SenderIdentity) -> Result<(), PacketError> {
         let own = self.table.own();
         if sender.id == own.id {
@@ -309,6 +310,7 @@ impl Gossip {
         }
     }
 
+    /// Returns true if this node must not gossip with nodes that have no cluster: it is configured to join only an existing cluster, and has not joined one yet.
     pub(super) fn is_hidden(&self) -> bool {
         self.config.is_hidden && self.table.own().cluster.is_none()
     }

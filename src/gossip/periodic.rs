@@ -1,5 +1,7 @@
 //! Runs the periodic work of a gossip node: probes, indirect probes, suspicion timeouts and gossip
 //! rounds.
+//!
+//! In each *period* (SWIM §3.1), the node *probes* one member with a ping. If no ack arrives in time, it sends a *ping-req* to a few *helpers*, which ping the target for it and respond with an ack or a *nack* (no ack from the target). A target without any ack becomes a *suspect*, and is declared dead unless it refutes that in time. The *local health score* lengthens this node's timeouts when the fault may be its own (Lifeguard §IV-A).
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use super::probe::{ProbeFailure, ProbeTarget};
 use super::relay::ProbeRequester;
 
 impl Gossip {
-    /// Asks k random members to ping the target if its direct probe has timed out (SWIM §3.1).
+    /// Asks a few random members to ping the member that is being probed, if the direct ping has timed out (SWIM §3.1).
     pub(super) fn send_ping_reqs_if_due(&mut self, now_ms: u64) {
         let Some((seq, target)) = self.prober.due_indirect_probe(now_ms) else { return };
 

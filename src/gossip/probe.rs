@@ -51,8 +51,7 @@ pub(super) struct ProbeTarget {
 enum ProbeStage {
     /// Only the target was pinged. Indirect probes start if it has not acked by `until_ms`.
     Direct { until_ms: u64 },
-    /// A ping-req was sent to each of `helpers`. The second set has the helpers that have sent
-    /// neither an ack nor a nack yet.
+    /// A ping-req (a request to ping the target) was sent to each of `helpers`. `unresponsive` has the helpers that have sent neither an ack nor a nack yet.
     Indirect { helpers: BTreeSet<NodeId>, unresponsive: BTreeSet<NodeId> },
 }
 
@@ -85,7 +84,7 @@ impl ProbeScheduler {
         now_ms >= self.period_ends_ms
     }
 
-    /// Returns the next live member to probe, or `None` if there is none.
+    /// Returns the next live member to probe, or `None` if there is none. `live` lists all other live members, and is only called when a new round-robin pass begins.
     pub(super) fn next_target(
         &mut self,
         live: impl Fn() -> Vec<NodeId>,
@@ -120,7 +119,7 @@ impl ProbeScheduler {
         }
     }
 
-    /// Starts a period, with `probe` if there is a member to probe.
+    /// Starts a period. `probe` is the sequence number and the target of its ping, or `None` if there is no member to probe.
     pub(super) fn begin_period(
         &mut self,
         probe: Option<(u32, ProbeTarget)>,

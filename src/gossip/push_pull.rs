@@ -1,6 +1,8 @@
 //! Exchanges whole member tables over a stream (memberlist's push-pull), to join a cluster and to
 //! repair missed updates. The receiver merges the request before it replies, so both nodes have the
 //! same table afterwards.
+//!
+//! The exchange also detects a *duplicate*: a second process with this node's id, started from a copy of its data directory. Each process sends its start time, and the one that started later gets [`PacketError::Duplicate`].
 
 use bytes::Bytes;
 
@@ -46,8 +48,9 @@ impl Gossip {
         Ok(self.encode_table(PushPullDirection::Reply, sender.cluster, now_ms))
     }
 
-    /// Handles the reply to this node's push-pull request. Returns the id and cluster of the
-    /// sender, which is this node itself if it dialed its own address.
+    /// Handles the reply to this node's push-pull request. Returns the id and cluster of the sender.
+    ///
+    /// The reply is not merged, and the returned cluster is `None`, in two cases: the sender has this node's id (for example, this node dialed its own address), or the sender has no cluster and this node only joins an existing one.
     ///
     /// # Errors
     /// When the reply is corrupt, has another version or cluster, is a request, or comes from an
@@ -102,7 +105,7 @@ impl Gossip {
     ) -> Option<String> {
         let own = &self.config.identity;
         let update = updates.iter().find(|update| update.id == own.id && sender.id == own.id)?;
-        self.conflicting_addr(update).filter(|_| update.incarnation < own.incarnation)
+        if update.incarnation < own.incarnation { self.conflicting_addr(update) } else { None }
     }
 
     /// Returns the address in an update about this node, if that address differs from this node's
@@ -113,8 +116,13 @@ impl Gossip {
     pub(super) fn conflicting_addr(&self, update: &MemberUpdate) -> Option<String> {
         let own = &self.config.identity;
         let other = &update.metadata;
-        let socket_addr = || (other.addr != own.addr).then(|| other.addr.to_string());
-        (other.peer_addr != own.peer_addr).then(|| other.peer_addr.clone()).or_else(socket_addr)
+        if other.peer_addr != own.peer_addr {
+        Some(other.peer_addr.clone())
+        } else if other.addr != own.addr {
+        Some(other.addr.to_string())
+        } else {
+        None
+        }
     }
 
     /// Schedules another exchange within a probe interval, after a request got no reply. If there
@@ -125,9 +133,9 @@ impl Gossip {
         self.next_push_pull_ms = self.next_push_pull_ms.min(retry_ms);
     }
 
-    /// Starts a push-pull exchange with the node at `to`; `cluster` is that node's cluster, if
-    /// known. A hidden node sends no updates, so that the receiver does not add it to its member
-    /// table.
+    /// Starts a push-pull exchange with the node at `to`; `cluster` is that node's cluster, if known.
+    ///
+    /// A hidden node (one that only joins an existing cluster, and has none yet) sends no updates. Otherwise the receiver would add it to its member table, and might bootstrap a new cluster with it.
     pub(super) fn request_push_pull(
         &mut self,
         to: String,

@@ -20,9 +20,16 @@ const MAX_PINGS: usize = 64;
 pub(super) struct RoundTripTracker {
     /// The pings that wait for an ack, oldest first.
     pings: VecDeque<SentPing>,
-    /// For each member: its last two samples in ms, older first, and the sequence number of the
-    /// ping that gave the newer sample.
-    samples: BTreeMap<NodeId, ([u64; 2], u32)>,
+    samples: BTreeMap<NodeId, RecentSamples>,
+}
+
+/// The last two round-trip times that were measured to one member. Both start at 0.
+#[derive(Clone, Copy, Debug, Default)]
+struct RecentSamples {
+previous_ms: u64,
+latest_ms: u64,
+/// The sequence number of the ping that gave the latest sample.
+latest_seq: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,19 +58,20 @@ impl RoundTripTracker {
         // that the pause gives only one sample.
         self.pings.retain(|ping| ping.target != sender);
 
-        let (samples, last_seq) = self.samples.entry(sender).or_default();
+        let samples = self.samples.entry(sender).or_default();
         // Up to `stall_ms` of the measured time may be this node's own stall. Within that range,
         // stay as close as possible to the previous sample.
         let took_ms = now_ms.saturating_sub(sent_ms);
-        let sample_ms = samples[1].clamp(took_ms.saturating_sub(stall_ms), took_ms);
-        *samples = [samples[1], sample_ms];
-        *last_seq = seq;
+        let sample_ms = samples.latest_ms.clamp(took_ms.saturating_sub(stall_ms), took_ms);
+        *samples = RecentSamples { previous_ms: samples.latest_ms, latest_ms: sample_ms, latest_seq: seq };
     }
 
     /// Records that this node's process did not run for `stall_ms`, which may have delayed the acks
     /// of all pending pings.
     pub(super) fn record_stall(&mut self, stall_ms: u64) {
-        self.pings.iter_mut().for_each(|ping| ping.stall_ms = ping.stall_ms.max(stall_ms));
+        for ping in &mut self.pings {
+        ping.stall_ms = ping.stall_ms.max(stall_ms);
+        }
     }
 
     /// Forgets the members for which `is_live` is false.
@@ -71,13 +79,14 @@ impl RoundTripTracker {
         self.samples.retain(|id, _| is_live(*id));
     }
 
+    /// Returns the sequence number of the last ping that gave a sample for member `id`, and that sample in ms.
     pub(super) fn last(&self, id: NodeId) -> Option<(u32, u64)> {
-        self.samples.get(&id).map(|([_, last_ms], seq)| (*seq, *last_ms))
+        self.samples.get(&id).map(|samples| (samples.latest_seq, samples.latest_ms))
     }
 
     /// Returns the estimated round-trip time in ms and the id of each measured member.
     pub(super) fn all(&self) -> impl Iterator<Item = (u64, NodeId)> {
-        self.samples.iter().map(|(id, ([before, last], _))| (*before.min(last), *id))
+        self.samples.iter().map(|(id, samples)| (samples.previous_ms.min(samples.latest_ms), *id))
     }
 }
 

@@ -10,6 +10,8 @@
 //!   max(min, max - (max - min) x ---------------------- )     min = alpha x digits(n) x period
 //!                                        log(K + 1)           max = beta x min
 //! ```
+//!
+//! Here n is the number of members, `period` is the probe interval, and alpha and beta are the settings `suspicion_multiplier` and `suspicion_max_factor`.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +20,7 @@ use crate::types::NodeId;
 use super::config::{Config, log_scale};
 use super::limits::{MAX_CONFIRMATIONS, MAX_CONFIRMERS};
 
-/// `1000 x log(C + 1) / log(K + 1)`, by K and then C: how far C confirmations move the timeout from
-/// the longest to the shortest. It is a table because floating point may differ between machines.
+/// The share of the way from the longest timeout to the shortest that C of K expected confirmations cover, in permille: `1000 x log(C + 1) / log(K + 1)`, indexed by K and then C. It is a table because floating-point results may differ between machines.
 const SHARE_PERMILLE: [[u64; MAX_CONFIRMERS]; MAX_CONFIRMERS] =
     [[1000; 4], [0, 1000, 1000, 1000], [0, 631, 1000, 1000], [0, 500, 792, 1000]];
 

@@ -1,6 +1,8 @@
 //! Stores the member table: this node's entry for every known member, with the timer that expires a
 //! suspicion or removes a dead member.
 //!
+//! An *update* reports the state of one member at an *incarnation*, a number that only that member raises. It replaces the entry if it has a greater incarnation, or the same incarnation and a later state in the order alive, suspect, dead, left. A *probe* is a ping that tests whether a member is alive.
+//!
 //! ```text
 //!                 probe fails, or another member reports it
 //!        +-------+ ------------------------------------> +---------+
@@ -40,7 +42,7 @@ pub(super) struct MemberTable {
 
 #[derive(Clone, Debug)]
 struct MemberRecord {
-    /// The member's public entry. Its `state` always matches the variant of the field below.
+    /// The member's public entry. Its `state` always matches the variant of `timed_state`.
     member: GossipMember,
     timed_state: TimedState,
 }
@@ -232,8 +234,10 @@ impl MemberTable {
             return MergeOutcome::Stale;
         }
         if self.entries.len() >= MAX_MEMBERS {
-            let next_to_expire = self.next_to_expire();
-            let Some(evicted) = next_to_expire.filter(|_| update.status.state().is_live()) else {
+            if !update.status.state().is_live() {
+            return MergeOutcome::Full;
+            }
+            let Some(evicted) = self.next_to_expire() else {
                 return MergeOutcome::Full;
             };
             self.entries.remove(&evicted);
@@ -243,6 +247,7 @@ impl MemberTable {
         MergeOutcome::Changed
     }
 
+    /// Stores `update` as the entry of its member, and starts the timer of the reported state.
     fn replace(&mut self, update: MemberUpdate, now_ms: u64, config: &Config) {
         let forget_at_ms =
             |forget_in_ms: u32| now_ms + u64::from(forget_in_ms).min(config.forget_after_ms);

@@ -19,7 +19,9 @@
 //!  address  family u8 (4 or 6), 4 or 16 bytes, port u16
 //! ```
 //!
-//! Integers are little-endian. A cluster of 0 means none. `crc32` covers all bytes after itself.
+//! Integers are little-endian. A cluster of 0 means none. The CRC-32 covers all bytes after itself.
+//!
+//! Kinds 1 to 4 are SWIM's probe messages, and kind 5 carries only updates. A *push-pull* exchanges whole member tables over a stream. An *update* reports the state of one member; a *confirmer* is a member whose own probe of a suspect has failed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

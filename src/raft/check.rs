@@ -65,7 +65,7 @@ pub enum ImpossibleMessage {
 
 impl Raft {
     /// Checks that a correct member may have sent `message`. Messages of older terms pass;
-    /// [`admit`](Raft::accept_term) handles them.
+    /// [`accept_term`](Raft::accept_term) handles them.
     pub(super) fn validate_message(
         &self,
         from: NodeId,
@@ -99,8 +99,7 @@ impl Raft {
         }
     }
 
-    /// Checks that the entry after the commit index does not have an older term than the committed
-    /// entry before it. Entries up to the commit index are not compared.
+    /// Checks that the received entry right after this server's commit index does not have an older term than the last committed entry: terms never decrease along a log. Received entries up to the commit index are not compared.
     fn validate_entries(&self, entries: &[Entry]) -> Result<(), ImpossibleMessage> {
         let commit = self.log.commit();
         let committed = self.log.position(commit).map(|position| position.term);

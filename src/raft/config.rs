@@ -16,8 +16,7 @@ pub const MAX_PENDING_READS: usize = 64 << 10;
 /// The maximum size in bytes of one snapshot chunk.
 pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
-/// The maximum total size of the committed entries in one [`Ready`](super::Ready); the rest follows
-/// in the next. A single larger entry is returned alone.
+/// The maximum total size of the committed entries in one [`Ready`](super::Ready) (a batch of Raft's outputs); the rest follows in the next. A single larger entry is returned alone.
 pub const MAX_COMMITTED_BYTES: usize = 16 << 20;
 
 /// The settings of one server.
@@ -81,7 +80,7 @@ impl Config {
     /// Checks that the id and the limits are valid.
     ///
     /// # Panics
-    /// When a limit is invalid. The driver has already checked the limits that users can set.
+    /// When a limit is invalid. The calling code has already checked the limits that users can set.
     pub(super) fn validate(&self) {
         assert!(self.id.0 != 0, "a server's id is never 0");
         assert!(

@@ -18,18 +18,15 @@ use super::message::RaftMessage;
 use super::progress::Progress;
 use super::{Raft, RaftRole};
 
-/// The number of election timeouts without any delivery after which a follower counts as
-/// unreachable. TCP needs about half of that time to retransmit a segment three times.
+/// The number of election timeouts after which a follower counts as unreachable, if data is in flight to it and nothing shows that any has arrived. TCP needs about half of that time to retransmit a segment three times.
 const UNDELIVERED_TIMEOUTS: u64 = 8;
-/// The number of election timeouts by which a leader delays its next campaign after it has stepped
-/// down because of undelivered entries. That lets the other voters start two elections, which needs
-/// no disk write. If they are not a majority, the cluster has no leader for this long.
+/// The number of election timeouts by which a leader delays its next campaign after it has stepped down because of undelivered entries. The other voters can start two elections in that time, since starting one needs no disk write. If they are not a majority without this server, the cluster has no leader for this long.
 const CAMPAIGN_DELAY_TIMEOUTS: u64 = 4;
 
 impl Raft {
-    /// Adds one heartbeat interval to the undelivered time of each follower with data in flight,
-    /// and sends a delivery check to each follower for which that time exceeds the election
-    /// timeout. Counting intervals instead of clock time excludes pauses of this process.
+    /// Sends a delivery check (a heartbeat queued behind the entries) to each follower whose data has been in flight for more than an election timeout without a sign of arrival.
+    ///
+    /// The leader calls this once per heartbeat interval, and each call adds one interval to `undelivered_ms`. Counting intervals instead of clock time excludes pauses of this process.
     pub(super) fn check_deliveries(&mut self) {
         let term = self.term();
         let timing = &self.config.timing;

@@ -3,9 +3,7 @@
 //! The leader steps down in two cases:
 //! 1. A majority has much faster disks. With the default settings, this takes four election
 //!    timeouts, or 1.2 s.
-//! 2. A majority can commit without the leader's disk, and has been ahead of it or blocked on it
-//!    for about 4 s. If the disk counts as hung, which it does after 12 s, the leader does not wait
-//!    any longer.
+//! 2. A majority can commit without the leader's disk, and for about 4 s has been ahead of that disk (it has stored more) or blocked on it (it needs entries that the leader must read from there). Once the disk counts as hung, after 12 s without a completed write, the leader skips these 4 s.
 //!
 //! A higher election timeout or long round trips lengthen both waits.
 //!
@@ -29,8 +27,7 @@ const MAX_BLOCKING_WRITE_MS: u64 = 4_000;
 /// stall of all disks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiskStallDetector {
-    /// The last time at which the followers without an overdue append were not a majority, which
-    /// suggests that their disks had stalled too.
+    /// The last time at which the disks of the followers seemed stalled too: too few followers acknowledged their appends on time to form a majority.
     shared_stall_ms: Option<u64>,
     /// The leader's durable index when it last appended a no-op entry to test the followers' disks.
     /// It limits the test to one entry per stall.
@@ -80,9 +77,9 @@ impl Raft {
         }
     }
 
-    /// Returns the time without a completed write after which a disk counts as stalled. It grows
-    /// when the election timeout backs off, but that growth ends at [`MAX_BLOCKING_WRITE_MS`],
-    /// which is enough for any supported disk.
+    /// Returns the time without a completed write after which a disk counts as stalled.
+    ///
+    /// The election timeout is lengthened after failed elections, and this timeout grows with it. That growth ends at [`MAX_BLOCKING_WRITE_MS`], which is enough for any supported disk.
     pub(super) fn stall_timeout_ms(&self) -> u64 {
         let timing = &self.config.timing;
         let usual_ms = STALLED_DISK_TIMEOUTS * timing.reply_ms();

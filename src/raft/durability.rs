@@ -1,7 +1,8 @@
 //! Tracks which term, vote and entries are durable on this server's disk.
 //!
-//! Several [`Ready`](super::Ready)s may be in flight to the disk; they become durable in order. A
-//! leader counts its own log, and a candidate its own vote, only once they are confirmed here.
+//! A [`Ready`](super::Ready) is a numbered batch of Raft's outputs, including the state to write. Several may be in flight to the disk; they become durable in order. A leader counts its own log, and a candidate its own vote, only once they are confirmed here.
+//!
+//! The tracker also times the pending writes, so that a leader can tell whether its disk has stalled or is much slower than those of its followers.
 
 use std::collections::VecDeque;
 
@@ -36,8 +37,7 @@ struct PendingWrite {
     /// The time that a majority took to store the entries of this write without this server. `None`
     /// until those entries are committed.
     majority_ms: Option<u64>,
-    /// The time since which a majority of the voters has been ahead of this write or blocked on
-    /// this disk, without interruption.
+    /// The time since which a majority of the voters has, without interruption, stored more than this disk or waited for entries to be read from it. `None` while that is not the case.
     blocking_since_ms: Option<u64>,
 }
 
@@ -84,9 +84,7 @@ impl DurabilityTracker {
         })
     }
 
-    /// Records whether a majority of the voters is currently ahead of this disk or blocked on it.
-    /// Returns how long that has lasted during the oldest write, or `None` if it is not the case or
-    /// no write is pending.
+    /// Records whether this disk is holding up a majority of the voters: they have stored more than it has, or wait for entries to be read from it. Returns how long that has lasted during the oldest pending write, or `None` if `is_blocking` is false or no write is pending.
     pub(super) fn track_blocking(&mut self, is_blocking: bool, now_ms: u64) -> Option<u64> {
         let since_ms = &mut self.queue.front_mut()?.blocking_since_ms;
         *since_ms = is_blocking.then(|| since_ms.unwrap_or(now_ms));
@@ -96,9 +94,7 @@ impl DurabilityTracker {
     /// Records how long the majority took for each pending write whose entries are committed up to
     /// `index`.
     ///
-    /// The time counts at the earliest from the last reconnect of a follower in that majority. A
-    /// follower cannot store entries while it is disconnected, so earlier time does not measure its
-    /// disk.
+    /// The time counts at the earliest from `link_reset_ms`, the last time that the link to a follower in that majority broke. A follower cannot store entries while it is disconnected, so earlier time does not measure its disk.
     pub(super) fn on_commit(&mut self, index: Index, link_reset_ms: u64, now_ms: u64) {
         // Skip the writes that are already measured with a binary search: a slow disk may have
         // thousands of them pending.

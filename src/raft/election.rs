@@ -20,6 +20,8 @@
 //!   election follows, that server does not yield the next time. A server waits at most two extra
 //!   heartbeat intervals for a preferred candidate.
 //!
+//! A server's *rank* is its health and its priority as a leader. A *fast election* follows when a refused connection shows that the leader's process is dead: pre-votes then start at once, and are retried after about two round trips. To *back off* is to lengthen the election timeout after a failed election or a lost majority.
+//!
 //! A learner campaigns only if the cluster could otherwise elect no leader. This happens when a
 //! voter's log has the learner's promotion, but a later leader has overwritten that entry in the
 //! learner's log. The voter then needs the learner's vote, and its log is too old to get it. Like a
@@ -79,8 +81,7 @@ pub(super) struct CompetingCandidates {
     /// True if this server has already abandoned its own pre-vote in favour of a better candidate.
     /// It then does not do so again.
     pub(super) has_yielded: bool,
-    /// The less preferred candidates whose pre-vote request this server has answered with a request
-    /// of its own.
+    /// The candidates with a worse rank (health and priority) whose pre-vote request this server has answered with a request of its own, so that they yield.
     challenged: BTreeSet<NodeId>,
 }
 
@@ -214,6 +215,7 @@ impl Raft {
         }
     }
 
+    /// Drops the known leader, restarts the election timer, and starts a pre-vote if this server may campaign. A candidate keeps its role, so that late votes still count.
     fn begin_election(&mut self) {
         if !matches!(self.role, RaftRole::Candidate(_)) {
             self.step_down();
@@ -378,6 +380,7 @@ impl Raft {
         }
     }
 
+    /// Starts a pre-vote for the next term, and counts this server's own pre-vote.
     fn pre_campaign(&mut self) {
         self.retry_rejected_votes();
         match &mut self.role {
@@ -442,9 +445,7 @@ impl Raft {
         if self.is_better_candidate(competitor, last) {
             self.competitors.has_granted_better = true;
 
-            // The other candidate may be unable to receive replies, and would then block every
-            // pre-vote of this server. So this server yields only once and keeps its election
-            // deadline, except in the fast election after a leader's crash.
+            // The other candidate may be unable to receive replies, and so never win. If this server always yielded to it, no leader would be elected. So this server keeps its election deadline, and yields only once. Yielding in the fast election after a leader's crash does not count as that one time.
             if self.pre_votes_mut().is_some() && !self.competitors.has_yielded {
                 self.competitors.has_yielded = !is_fast_election;
                 self.end_pre_vote();
@@ -467,11 +468,9 @@ impl Raft {
         }
     }
 
-    /// Sends a pre-vote request to a candidate with a less preferred rank.
+    /// Sends a pre-vote request to a candidate with a worse rank (health and priority) than this server.
     ///
-    /// The request arrives before this server's grant, so that candidate yields before it can win.
-    /// Each candidate is challenged only once, because it may be the only server that is able to
-    /// win.
+    /// The request arrives before this server's grant, so that candidate abandons its pre-vote before it can win. Each candidate is challenged only once, because it may be the only server that is able to win.
     fn challenge(&mut self, competitor: NodeId) {
         if !self.competitors.challenged.insert(competitor) {
             return;

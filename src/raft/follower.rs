@@ -1,8 +1,6 @@
 //! The follower's side of replication (§5.3): stores entries and advances the commit index.
 //!
-//! Uncommitted entries of a follower may conflict with the leader's. The follower truncates its log
-//! only at a conflicting entry, never just because an append ends earlier than its log. A delayed
-//! append may do that, and the entries after it may already be acknowledged.
+//! Uncommitted entries of a follower may conflict with the leader's. The follower truncates its log only at a conflicting entry, never just because an append ends earlier than its log. Such an append may merely be delayed, and the follower may already have acknowledged the entries after it.
 
 use super::message::{LogPosition, RaftMessage};
 use super::{Raft, RaftRole};
@@ -18,8 +16,7 @@ impl Raft {
     ) {
         self.follow_leader(from);
         if self.is_installing() {
-            // The snapshot that is being installed will replace the log, so ignore the append. The
-            // leader will probe again.
+            // The snapshot that is being installed will replace the log, so ignore the append. The leader will send another one to find out where the logs match.
             return;
         }
 

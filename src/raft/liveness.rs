@@ -1,9 +1,6 @@
 //! Handles evidence about the liveness of peers, other than complete messages and timeouts.
 //!
-//! - A refused connection shows that the leader's process is dead. The follower then drops leader
-//!   stickiness and starts a pre-vote without waiting for the election timeout. If the leader is in
-//!   fact alive, the other voters reject the pre-vote, and the leader's next message makes this
-//!   server its follower again.
+//! - A refused connection shows that the leader's process is dead. The follower then stops rejecting candidates on that leader's behalf (leader stickiness), and starts a pre-vote without waiting for the election timeout. If the leader is in fact alive, the other voters reject the pre-vote, and the leader's next message makes this server its follower again.
 //! - Receiving a part of a long message counts as contact with its sender.
 //! - Time in which this server's own process was paused does not count towards any peer's timeout.
 //!

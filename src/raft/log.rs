@@ -8,8 +8,7 @@
 //!             |      only on disk        |              in memory              |
 //! ```
 //!
-//! Entries up to *applying* were returned in a Ready to be applied, as in etcd/raft. Entries up to
-//! *submitted* were returned in a Ready to be written to disk.
+//! A *Ready* is a batch of Raft's outputs, which the *driver* (the calling code) executes. Entries up to *applying* were returned in a Ready to be applied, as in etcd/raft. Entries up to *submitted* were returned in a Ready to be written to disk. The *base* is the last compacted entry.
 //!
 //! After a restart all entries are only on disk, so they are read back from there to be applied.
 //!
@@ -150,17 +149,20 @@ impl RaftLog {
 
     /// Returns the active configuration: the latest one, committed or not.
     pub(super) fn configuration(&self) -> &Configuration {
-        &self.latest_configuration().1
+        let (_, configuration) = self.latest_configuration();
+        configuration
     }
 
     /// Returns the index of the active configuration.
     pub(super) fn configuration_index(&self) -> Index {
-        self.latest_configuration().0
+        let (index, _) = self.latest_configuration();
+        *index
     }
 
     /// Returns the index of the latest committed configuration.
     pub(super) fn committed_configuration_index(&self) -> Index {
-        self.committed_configuration().0
+        let (index, _) = self.committed_configuration();
+        *index
     }
 
     /// Returns whether `id` is a voter in the latest committed configuration or in a later one.
@@ -271,8 +273,7 @@ impl RaftLog {
         entries
     }
 
-    /// Returns the next committed entries that `limit` allows, up to `max_bytes`. Each entry is
-    /// returned once.
+    /// Returns the next committed entries that `limit` allows to be applied, up to `max_bytes`. Each entry is returned once. `durable` is the index up to which this server's log is on disk.
     pub(super) fn take_committed(
         &mut self,
         limit: ApplyLimit,

@@ -131,8 +131,7 @@ impl Raft {
             leader.progress.entry(peer).or_insert_with(|| Progress::new(index, self.now_ms));
         }
 
-        // The majority of the new configuration may already have confirmed the read rounds in
-        // flight.
+        // Linearizable reads wait until a majority has answered a heartbeat round. The majority has just changed, so the answers that have already arrived may now be enough.
         self.finish_read_rounds();
         index
     }

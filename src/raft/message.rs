@@ -83,7 +83,7 @@ pub enum RaftMessage {
         /// The index of `prev` in the rejected append.
         prev_index: Index,
         /// The follower's last position at or before `prev` whose term is at most that of `prev`.
-        /// The logs cannot match after it, so the leader skips back to there for its next probe.
+        /// The logs cannot match after it, so the leader skips back to there for its next append.
         hint: LogPosition,
     },
     /// Maintains leadership, carries the commit index, and confirms reads.

@@ -49,6 +49,8 @@
 //! - `check`: rejects messages that no correct member can have sent.
 //! - `log`, `fetched`, `durability`, `quorum`: the log, entries read back from the disk, the
 //!   durable part of the log, and majorities.
+//! - `config`, `ready`, `status`: the settings, the outputs, and the state that callers can inspect.
+//! - `message`, `wire`: the messages between servers, and their encoding.
 //!
 //! # Architecture invariants
 //! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash
@@ -200,8 +202,7 @@ struct LeaderState {
     /// The total size of the entries that are uncommitted or not yet durable on this server.
     /// Proposals are rejected when it would exceed [`MAX_PENDING_ENTRY_BYTES`].
     pending_entry_bytes: usize,
-    /// The time of the next heartbeat. Read rounds do not postpone it, because the leader's
-    /// periodic checks must also run under constant reads.
+    /// The time of the next periodic heartbeat. The extra heartbeats that confirm reads do not postpone it, because the leader's periodic checks must also run under constant reads.
     heartbeat_deadline_ms: u64,
     recent_commits: RecentCommits,
     reads: ReadRounds,
@@ -360,18 +361,14 @@ impl Raft {
         Ok(())
     }
 
-    /// Returns the collected outputs, or `None` if there are none. Appends and read rounds are only
-    /// created here, so all proposals and reads since the previous call are batched into the same
-    /// messages.
+    /// Returns the collected outputs, or `None` if there are none. Appends, and the heartbeats that confirm reads, are only created here. So all proposals and reads since the previous call are batched into the same messages.
     #[must_use]
     pub fn ready(&mut self) -> Option<Ready> {
         self.start_read_round();
         self.forward_reads();
         self.replicate();
 
-        // Collect the committed entries before the new entries are marked as submitted. The driver
-        // chose the apply limit before it saw the new entries, so they may only be applied in a
-        // later Ready.
+        // Collect the committed entries before the new entries are marked as submitted to the disk. That keeps the new entries from being applied in this Ready: the driver chose the apply limit (which committed entries it accepts) before it saw them.
         self.collect_committed();
         self.outbox.entries = self.log.take_unsubmitted();
         if self.hard_state != self.submitted_hard_state {
@@ -392,6 +389,7 @@ impl Raft {
         Some(ready)
     }
 
+    /// Adds the next committed entries to the outputs, and requests a disk read if the entries to apply are not in memory.
     fn collect_committed(&mut self) {
         if self.is_installing() {
             // Applying entries now would change the state that the snapshot is about to replace.
@@ -443,8 +441,7 @@ impl Raft {
         self.log.assert_order(self.durability.index());
     }
 
-    /// Handles a broken link to or from `peer`; messages in either direction may be lost. The
-    /// leader probes the follower again. A follower reports its forwarded reads as lost.
+    /// Handles a broken link to or from `peer`; messages in either direction may be lost. A leader checks again how much of its log that follower has. A follower of `peer` reports the reads that it has forwarded as lost.
     pub fn on_link_broken(&mut self, peer: NodeId) {
         if self.known_leader() == Some(peer) {
             self.forwarded_reads.fail_all(&mut self.outbox.read_states);

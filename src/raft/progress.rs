@@ -10,9 +10,9 @@
 //!       +--------------------------------------+
 //! ```
 //!
-//! `Probe` sends one append at a time, until the leader has found where the logs match. `Replicate`
-//! pipelines appends: it sends more before earlier ones are acknowledged, within a window. Entries
-//! that are no longer in memory are first read from the disk.
+//! `Probe` sends one append (a *probe*) at a time, until the leader has found where the logs match. `Replicate` pipelines appends: it sends more before earlier ones are acknowledged, within a window. Entries that are no longer in memory are first read from the disk.
+//!
+//! If no client of the follower waits for new entries, and the majority does not need the follower, the leader *defers* the entries: it holds them back for up to 10 ms, to send them in one larger append.
 //!
 //! The follower learns the commit index from appends, or from a *commit notification* if no append
 //! is due. A `Commit` message covers only entries that the follower has acknowledged, because a
@@ -42,17 +42,13 @@ pub(super) struct Progress {
     sent_commit: Index,
     /// The time at which `sent_commit` last rose.
     sent_commit_ms: u64,
-    /// True if the follower has reported that it has no watchers. The leader may then delay entries
-    /// and commit notifications briefly, to send fewer and larger messages.
+    /// True if the follower has reported that none of its clients watches keys, so none would notice a late commit. The leader may then delay entries and the commit index briefly, to send fewer and larger messages.
     pub(super) allows_lazy_commit: bool,
-    /// The highest index whose commit a client of the follower is waiting for. Nothing is delayed
-    /// until the follower has been sent that commit index.
+    /// The highest index whose commit a client of the follower is waiting for. The leader delays no message to the follower until it has sent that commit index.
     pub(super) awaited_index: Index,
-    /// Until this time, entries for the follower are not deferred. It has recently served
-    /// linearizable reads, and each such read must wait for all committed entries.
+    /// Until this time, the leader does not hold back entries for this follower to batch them. The follower has recently served linearizable reads, and each such read must wait for all committed entries.
     pub(super) reads_until_ms: u64,
-    /// The time since which new entries for this follower have been deferred, because the quorum
-    /// does not need it. `None` if no entries are deferred.
+    /// The time since which the leader has held back new entries for this follower, to batch them, because the majority does not need the follower. `None` if no entries are held back.
     deferred_since_ms: Option<u64>,
     pub(super) latency: AckLatency,
     /// The time from sending to acknowledgement of the last acknowledged append.
@@ -65,7 +61,7 @@ pub(super) struct Progress {
     pub(super) link_reset_ms: u64,
     /// Entries that were read back from the disk for this follower, and are not sent yet.
     fetched: FetchedEntries,
-    /// The latest heartbeat round that the follower has answered.
+    /// The highest round number of a heartbeat that the follower has answered. It confirms the linearizable reads of that round and of earlier ones.
     acked_round: u64,
     /// The time of the follower's last message in this term.
     contact_ms: u64,
@@ -75,7 +71,7 @@ pub(super) struct Progress {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum ReplicationState {
     Probe {
-        /// The time at which the unanswered probe was sent.
+        /// The time at which the unanswered probe (the one append in flight) was sent. `None` if the next probe may be sent at once.
         sent_ms: Option<u64>,
     },
     Replicate(AppendPipeline),
@@ -240,8 +236,7 @@ impl Progress {
     /// Returns the first log entry that the follower still needs, after any snapshot that it is
     /// receiving. Returns `None` if the follower has not responded recently.
     ///
-    /// A follower that is catching up gets a longer timeout. It is busy, and compacting its entries
-    /// would waste the transfer so far.
+    /// A follower that is catching up from the disk or from a snapshot may be silent for longer. It is busy, and if the leader compacted the entries that it needs next, the transfer so far would be wasted.
     pub(super) fn first_needed_index(
         &self,
         log: &RaftLog,
@@ -452,8 +447,7 @@ impl Progress {
         self.become_probe(last_possible_match.next().min(prev_index), None);
     }
 
-    /// Handles a heartbeat reply, which shows that the follower is reachable. Retries a probe,
-    /// append or snapshot chunk whose response is overdue.
+    /// Handles a heartbeat reply, which shows that the follower is reachable. Retries an append or snapshot chunk whose response is overdue. `heartbeat` is the round number in the reply.
     pub(super) fn on_heartbeat_reply(
         &mut self,
         heartbeat: u64,
@@ -490,9 +484,7 @@ impl Progress {
     pub(super) fn on_link_broken(&mut self, log: &RaftLog, now_ms: u64) {
         self.allows_lazy_commit = false;
         match &mut self.state {
-            // The match index is before the leader's log, as it is when a new leader has no
-            // acknowledgement yet. Probing from there would start a needless snapshot transfer, so
-            // retry the current probe.
+            // The match index lies in the compacted part of the log, for example because a new leader has no acknowledgement yet and still has 0. Probing from there would start a needless snapshot transfer, so retry the current probe.
             ReplicationState::Probe { sent_ms } if log.position(self.match_index).is_none() => {
                 *sent_ms = Some(now_ms);
             }
@@ -552,9 +544,7 @@ impl Progress {
         self.state = ReplicationState::Probe { sent_ms };
     }
 
-    /// Returns a probe, and records it as sent. The probe has at least one entry and up to
-    /// `max_bytes` of entries. It is empty if `max_bytes` is `None` or the entries are only on
-    /// disk. Starts a snapshot transfer instead if the next entry was compacted.
+    /// Returns a probe (an append that tests whether the logs match before `next_index`), and records it as sent. The probe has at least one entry and up to `max_bytes` of entries. It is empty if `max_bytes` is `None` or the entries are only on disk. Starts a snapshot transfer instead if the next entry was compacted.
     fn send_probe(
         &mut self,
         log: &RaftLog,
@@ -565,10 +555,13 @@ impl Progress {
             return self.become_snapshot(log);
         };
         self.state = ReplicationState::Probe { sent_ms: Some(now_ms) };
-        let max_bytes = max_bytes.filter(|_| !log.is_disk_only(self.next_index));
-        let entries = max_bytes
-            .map(|max_bytes| take_up_to_bytes(log.entries_from(self.next_index), max_bytes));
-        ReplicationAction::Entries { prev, entries: entries.unwrap_or_default() }
+        let entries = match max_bytes {
+        Some(max_bytes) if !log.is_disk_only(self.next_index) => {
+        take_up_to_bytes(log.entries_from(self.next_index), max_bytes)
+        }
+        Some(_) | None => Vec::new(),
+        };
+        ReplicationAction::Entries { prev, entries }
     }
 
     fn become_replicate(&mut self) {

@@ -1,10 +1,7 @@
 //! Computes what a majority of the voters has reached, in simple and joint configurations (§5.2,
 //! §6).
 //!
-//! [`majority_value`] returns the greatest value that a majority has reached. For match indexes
-//! this is the commit index, for answered heartbeats the latest confirmed read round, and for
-//! contact times the last contact with a majority. A joint configuration needs a majority of both
-//! voter sets, so the result is the smaller of the two.
+//! [`majority_value`] returns the greatest value that a majority has reached. For match indexes this is the commit index, and for contact times the last contact with a majority. For the round numbers of answered heartbeats, it is the latest round whose linearizable reads are confirmed. A joint configuration needs a majority of both voter sets, so the result is the smaller of the two.
 
 use std::collections::BTreeSet;
 

@@ -89,6 +89,7 @@ impl Raft {
             let has_caught_up = Some(progress.match_index()) >= self.earlier_commit()
                 && ms_since_contact(progress) < RECENT_HEARTBEATS * timing.heartbeat_ms();
 
+            // The sort key, most important criterion first. Its first field treats a slow disk like full health, so that disk speed only counts among the voters that have caught up.
             (
                 rank.health.min(LeaderHealth::SlowDisk),
                 has_caught_up,
@@ -101,14 +102,13 @@ impl Raft {
         best.map(|(peer, _)| *peer)
     }
 
-    /// Compares this server's leader priority and election timeout with those of another candidate.
-    /// `Greater` means that this server is preferred. Health is ignored, because both servers must
-    /// reach the same result and their views of each other's health may differ.
+    /// Compares this server's leader priority and election timeout with those of another candidate. `Greater` means that this server is preferred. Returns `Equal` if the election timeout of either is unknown. Health is ignored, because both servers must reach the same result and their views of each other's health may differ.
     pub(super) fn preference_over(&self, competitor: NodeId) -> Ordering {
-        let [own, other] = [self.config.id, competitor].map(|id| {
-            let rank = self.rank_of(id);
-            rank.election_ms.map(|_| rank.preference())
-        });
-        own.zip(other).map_or(Ordering::Equal, |(own, other)| own.cmp(&other))
+        let own = self.rank_of(self.config.id);
+        let other = self.rank_of(competitor);
+        if own.election_ms.is_none() || other.election_ms.is_none() {
+        return Ordering::Equal;
+        }
+        own.preference().cmp(&other.preference())
     }
 }

@@ -17,6 +17,8 @@
 //! numbers begin at a random value after each restart, so a late reply to an earlier process
 //! confirms nothing.
 //!
+//! The caller identifies each read by a number, its *context*, which is returned with the result. Rounds are *paced*: when several are in flight, the next one waits briefly, so that more reads share it.
+//!
 //! Two optimizations save messages:
 //! - A round is sent only to the majority that answered the previous round first. If one of those
 //!   followers fails, the next periodic heartbeat, which goes to all followers, confirms the round.
@@ -38,8 +40,7 @@ use super::spacing::BatchSpacing;
 use super::{Raft, RaftRole};
 use crate::types::{Index, NodeId};
 
-/// The number of read rounds that may be in flight without pacing. Beyond it, new reads wait about
-/// a millisecond, so that more of them share a round.
+/// The number of heartbeat rounds for reads that may be in flight before the next round is delayed. Beyond it, new reads wait about a millisecond, so that more of them share a round.
 const MAX_UNPACED_ROUNDS: usize = 2;
 
 /// The reason why a ReadIndex request was rejected.
@@ -95,7 +96,7 @@ pub(super) struct ForwardedReads {
     next_batch: u64,
     /// Batches without a reply from the leader, oldest first.
     sent: VecDeque<ForwardedReadBatch>,
-    /// The contexts of the reads that will form the next batch.
+    /// The reads that will form the next batch, each as the number (context) that its caller passed.
     waiting: Vec<u64>,
     /// The number of reads in `sent` and `waiting`, at most [`MAX_PENDING_READS`].
     count: usize,
@@ -126,8 +127,7 @@ impl Raft {
         }
     }
 
-    /// Starts a heartbeat round for the waiting reads. Does nothing if pacing delays the round, or
-    /// if the leader has not yet committed an entry of its own term.
+    /// Starts a heartbeat round for the waiting reads. Does nothing if the previous round is too recent while several are in flight, or if the leader has not yet committed an entry of its own term.
     pub(super) fn start_read_round(&mut self) {
         let Some(index) = self.readable_commit() else { return };
         let RaftRole::Leader(leader) = &mut self.role else { return };
@@ -257,8 +257,7 @@ impl ReadRounds {
         self.latest_round
     }
 
-    /// Returns the time after `now_ms` at which a round that pacing has delayed may start, or
-    /// `u64::MAX` if there is none.
+    /// Returns the time after `now_ms` at which a round may start that was delayed to collect more reads, or `u64::MAX` if there is none.
     pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.spacing.deadline_ms(now_ms)
     }

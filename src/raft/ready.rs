@@ -1,7 +1,6 @@
 //! Defines [`Ready`], the output of the Raft state machine, as in etcd/raft.
 //!
-//! The driver (the calling code) handles each Ready in the steps below. It may take further Readys
-//! before the disk has finished.
+//! The driver (the calling code) may take further Readys before the disk has finished. For each Ready, it:
 //!
 //! 1. sends `send_now` at once,
 //! 2. makes `hard_state`, `entries` and `snapshot_writes` durable, Ready by Ready in order,
@@ -62,12 +61,9 @@ pub enum ApplyLimit {
     Nothing,
     /// Only entries that are durable on this server.
     Durable,
-    /// Also entries that an earlier Ready has submitted to the disk but that are not durable yet,
-    /// stopping before a configuration change or a format upgrade.
+    /// Also entries that an earlier Ready has submitted to the disk but that are not durable yet. A configuration change or an upgrade of the storage format must still be durable first, and the entries after it wait too.
     ///
-    /// A crash can lose this server's copy of such entries after clients have seen them. So after a
-    /// restart the driver must serve no state until a ReadIndex is confirmed, and it must never
-    /// finish a snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
+    /// A crash can lose this server's copy of such entries after clients have seen them, so its state may be older after the restart. The driver must therefore serve no state after a restart until a ReadIndex is confirmed, and it must never finish a snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
     Committed,
 }
 

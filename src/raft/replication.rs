@@ -1,8 +1,7 @@
 //! The leader's side of replication (§5.3) and the commit index (§5.4.2).
 //!
 //! The leader sends entries before they are on its own disk, and counts itself once they are
-//! durable (thesis §10.2.1). Appends are created when a [`Ready`] is taken, so they combine all
-//! proposals, acknowledgements and commits since the previous one.
+//! durable (thesis §10.2.1). Appends are created when the caller takes a [`Ready`] (a batch of Raft's outputs), so they combine all proposals, acknowledgements and commits since the previous one.
 //!
 //! Each append costs a follower a wake-up and a disk write, whatever its size. So the leader sends
 //! new entries at once only to the followers whose clients need them, and to as many others as a
@@ -25,8 +24,7 @@ use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, RaftRole};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
-/// The leader rotates immediate appends among its fastest followers. A follower takes part if its
-/// average append latency is at most 5/4 of the fastest follower's plus this margin, in µs.
+/// The margin in µs by which a follower still counts as one of the fastest: its average append latency is at most 5/4 of the fastest follower's plus this. The fastest followers take turns at receiving new entries at once, while the others receive them later in batches.
 const ROTATION_SLACK_US: u64 = 300;
 
 /// The reason why a proposal was rejected. It was not appended to the log and will never be
@@ -107,8 +105,7 @@ impl Raft {
         self.log.append(entry);
     }
 
-    /// Sends new entries and commit notifications to the followers. Entries for voters whose
-    /// clients do not need them are deferred, unless those voters are required for a majority.
+    /// Sends new entries and the commit index to the followers. Entries for a voter whose clients do not need them are deferred (held back briefly, to send one larger append), unless that voter is required for a majority.
     pub(super) fn replicate(&mut self) {
         self.replicate_to(|peer, progress, log, now_ms| {
             !log.configuration().is_voter(peer) || !progress.try_defer_entries(log, now_ms)
@@ -136,12 +133,11 @@ impl Raft {
         }
     }
 
-    /// Returns a follower whose deferred entries must be sent now, so that a majority stores the
-    /// whole log soon. Returns `None` if no entries are deferred, or if the appends already sent
-    /// are expected to achieve that.
+    /// Returns a follower whose deferred (held back) entries must be sent now, so that a majority stores the whole log soon. Returns `None` if no entries are deferred, or if the appends already sent are expected to achieve that.
     fn follower_needed_for_quorum(&self) -> Option<NodeId> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         let deferred = leader.progress.iter().filter(|(_, progress)| progress.is_deferred());
+        // If no entries are deferred, there is no follower to choose.
         deferred.clone().next()?;
 
         // Rely on the appends in flight only for followers that are about as fast as the fastest.
@@ -166,8 +162,7 @@ impl Raft {
             return None;
         }
 
-        // Choose the fast follower that has been sent the least, which rotates the immediate
-        // appends among the fast followers.
+        // Choose the fast follower that has been sent the least. The fast followers thus take turns at receiving entries without delay.
         let needed = deferred.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
         needed.map(|(peer, _)| *peer)
     }

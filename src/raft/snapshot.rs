@@ -13,6 +13,8 @@
 //! The leader keeps a window of chunks in flight (see `snapshot_window`). Each ack names the next
 //! offset that the follower needs. So a transfer resumes after a lost message or a broken link, and
 //! starts over after a restart of the follower.
+//!
+//! The *driver* is the calling code, which does the disk I/O that Raft requests.
 
 use bytes::Bytes;
 

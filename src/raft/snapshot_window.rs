@@ -13,6 +13,8 @@
 //! Slow acks can also mean that the RTT has grown, or that it was measured too short. So a transfer
 //! that shrinks measures the RTT again from time to time: it lets the window drain, and sends small
 //! probe chunks one at a time.
+//!
+//! Heartbeats are numbered in *rounds*, and can overtake chunks. If the follower answers a heartbeat that was sent after a chunk, but does not acknowledge the chunk within the retransmission timeout, the chunk counts as lost. The *driver* is the calling code, which reads the chunks from the disk.
 
 use std::collections::VecDeque;
 
@@ -27,13 +29,12 @@ const MIN_CHUNK_BYTES: usize = 64 << 10;
 const MAX_WINDOW: usize = 32;
 /// The maximum number of times that the retransmission timeout of a chunk is doubled.
 const MAX_BACKOFF_DOUBLINGS: u32 = 3;
-/// The minimum interval between two RTT measurements, as a multiple of the latency of the slow ack
-/// that triggers the second. Measurements must be rare, because each leaves the link idle for about
-/// two round trips.
+/// The minimum interval between two RTT measurements, as a multiple of an ack's latency: a slow ack starts a measurement only if the previous one began at least this many times its latency ago. Measurements must be rare, because each leaves the link idle for about two round trips.
 const MEASURE_INTERVAL_FACTOR: u64 = 16;
-/// The maximum number of probe chunks in one RTT measurement. A measurement ends when two samples
-/// agree, which may never happen on a link with much jitter.
+/// The maximum number of probe chunks (small chunks, sent one at a time) in one RTT measurement. A measurement ends when two samples agree, which may never happen on a link with much jitter.
 const MAX_RTT_PROBES: u32 = 4;
+/// The value of `overtaken_ms` (the start of the retransmission timeout) after the link has broken. The time 0 lies so far back that the timeout counts as expired.
+const LINK_BROKEN: Option<u64> = Some(0);
 
 /// The leader's side of a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -46,9 +47,7 @@ pub(super) struct OutgoingSnapshot {
     inflight: VecDeque<InflightChunk>,
     /// True while the driver is reading the next chunk from the disk.
     is_reading: bool,
-    /// The time at which the follower first answered a heartbeat that was sent after the oldest
-    /// chunk in flight. The retransmission timeout of that chunk starts then. `Some(0)` means that
-    /// the link has broken, so the timeout counts as expired.
+    /// The time at which the follower first answered a heartbeat that was sent after the oldest chunk in flight. The retransmission timeout of that chunk starts then. It is [`LINK_BROKEN`] if the link broke with chunks in flight.
     overtaken_ms: Option<u64>,
     /// The size of the next chunk, unless an RTT measurement is running.
     chunk_bytes: usize,
@@ -109,12 +108,10 @@ impl OutgoingSnapshot {
 
     /// Returns whether unacknowledged chunks are in flight on the current connection.
     pub(super) fn is_sending(&self) -> bool {
-        !self.inflight.is_empty() && self.overtaken_ms != Some(0)
+        !self.inflight.is_empty() && self.overtaken_ms != LINK_BROKEN
     }
 
-    /// Returns whether the transfer is blocked on the leader's disk. Either no chunk is in flight,
-    /// so the follower waits for a read, or the follower has restarted the transfer, so the
-    /// leader's file may need to be repaired.
+    /// Returns whether the transfer is blocked on the leader's disk. That is so if no chunk is in flight, because the follower then waits for a read. It is also so if the follower has restarted the transfer, because the leader's file may then be corrupt and have to be rewritten.
     pub(super) fn needs_disk(&self) -> bool {
         self.inflight.is_empty() || self.has_restarted
     }
@@ -143,7 +140,7 @@ impl OutgoingSnapshot {
     /// progress.
     pub(super) fn next_read(&mut self) -> Option<ReplicationAction> {
         let window = if self.rtt_probes_left > 0 { 1 } else { self.window };
-        let has_space = self.inflight.len() < window && self.overtaken_ms != Some(0);
+        let has_space = self.inflight.len() < window && self.overtaken_ms != LINK_BROKEN;
         let has_more = self.inflight.back().is_none_or(|last| !last.is_last);
         (has_space && has_more && !self.is_reading).then(|| self.request_read())
     }
@@ -194,7 +191,7 @@ impl OutgoingSnapshot {
     /// Handles a broken link. Chunks in flight are sent again once the follower answers a later
     /// heartbeat.
     pub(super) fn on_link_broken(&mut self) {
-        self.overtaken_ms = self.inflight.front().map(|_| 0);
+        self.overtaken_ms = if self.inflight.is_empty() { None } else { LINK_BROKEN };
     }
 
     /// Discards the chunks in flight and resumes at the acknowledged offset (go-back-N). All of
@@ -262,7 +259,8 @@ impl OutgoingSnapshot {
         // maximum size get two more round trips, because TCP grows its congestion window only while
         // data is queued for that long.
         let limit_ms = timing.heartbeat_ms() + if chunk.is_max_size { 2 * min_rtt_ms } else { 0 };
-        match took_ms - min_rtt_ms > limit_ms {
+        let is_queueing = took_ms - min_rtt_ms > limit_ms;
+        match is_queueing {
             // The chunk was sent before the window last shrank, so its delay has already been acted
             // on.
             true if self.inflight.len() > self.window => {}

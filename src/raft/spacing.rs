@@ -1,27 +1,21 @@
 //! Paces write batches or ReadIndex rounds, so that many requests share each one.
 //!
-//! Each batch costs every member messages. When batches complete quickly, a small limit on the
-//! number in flight is enough: requests that arrive meanwhile form the next batch, and wait for
-//! less than a millisecond. With a long round trip or a slow disk, that limit would make them wait
-//! for a whole round trip. So beyond the limit, another batch may still be sent once the previous
-//! one is about a millisecond old.
+//! Each batch causes messages on every member. When batches complete quickly, a small limit on the number in flight (the *unpaced limit*) is enough: requests that arrive meanwhile form the next batch, and wait for less than a millisecond. With a long round trip or a slow disk, that limit would make them wait for a whole round trip. So beyond the limit, another batch may still be sent after a *gap* of about a millisecond since the previous one.
 //!
 //! ```text
-//!   fast path   |──>|──>|──>            the count decides
-//!   slow path   |───────────────>
-//!                 |───────────────>     the time decides
-//!                  |───────────────>
+//!   fast batches  |──>|──>|──>            each is sent when an earlier one completes
+//!   slow batches  |───────────────>
+//!                   |───────────────>     each is sent one gap after the previous one
+//!                    |───────────────>
 //! ```
 //!
-//! The gap grows with the number of batches in flight, so that the maximum number spans about half
-//! a second.
+//! The gap grows with the number of batches in flight, so that sending the maximum number takes about half a second.
 
 /// The maximum number of batches in flight.
 const MAX_IN_FLIGHT: usize = 128;
-/// The minimum gap before the first batch that exceeds the unpaced limit. It is 2 because the clock
-/// counts whole milliseconds, so a gap of 1 could end at once.
+/// The minimum time between two batches, when the number in flight has just reached the limit up to which batches are sent at once. It is 2 because the clock counts whole milliseconds, so a gap of 1 could end at once.
 const FIRST_GAP_MS: u64 = 2;
-/// Later gaps are 1 ms, plus 1 ms for every this many batches in flight beyond the unpaced limit.
+/// The time between two batches is 1 ms, plus 1 ms for every this many batches in flight beyond the limit up to which batches are sent at once.
 const IN_FLIGHT_PER_MS: usize = 16;
 
 /// Decides when the next write batch or ReadIndex round of one queue may be sent.
@@ -29,7 +23,7 @@ const IN_FLIGHT_PER_MS: usize = 16;
 pub struct BatchSpacing {
     /// The time at which the last batch was sent.
     sent_ms: u64,
-    /// The time at which the delayed batch may be sent, or 0 if no batch is delayed.
+    /// The time at which the delayed batch may be sent: 0 if no batch is delayed, and `u64::MAX` if it must wait for another batch to complete.
     due_ms: u64,
 }
 

@@ -17,7 +17,7 @@ use super::rank::LeaderHealth;
 use super::{Raft, RaftRole};
 use crate::types::NodeId;
 
-/// The target of a failed transfer ranks lower for this many transfer timeouts.
+/// After a transfer to a voter has failed, later transfers prefer other voters for this many transfer timeouts.
 const FAILED_TARGET_PENALTY_TIMEOUTS: u64 = 30;
 
 /// A leadership transfer in progress.
@@ -131,7 +131,7 @@ impl Raft {
         });
 
         let RaftRole::Leader(leader) = &mut self.role else { return };
-        if let Some(failed) = leader.transfer.take_if(|_| has_failed) {
+        if has_failed && let Some(failed) = leader.transfer.take() {
             leader.failed_transfers.insert(failed.to, self.now_ms);
         }
 
@@ -143,8 +143,7 @@ impl Raft {
     /// not wait for an election timeout.
     pub(super) fn transfer_and_step_down(&mut self) {
         if let Some(successor) = self.best_successor(|_| true) {
-            // Send the successor its deferred entries first. Otherwise a voter that already has
-            // those entries would reject the successor's vote request.
+            // First send the successor the entries that were held back for batching. Otherwise a voter that already has those entries would reject the successor's vote request.
             self.replicate_to(|peer, _, _, _| peer == successor);
             self.send(successor, RaftMessage::TimeoutNow { term: self.term() });
         }

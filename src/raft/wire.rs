@@ -13,6 +13,8 @@
 //!  data                          to the end
 //! ```
 //!
+//! A *record* is one log entry in the encoding that it also has on disk. `meta` describes a snapshot, and `data` is a chunk of its file.
+//!
 //! Integers are little-endian. Fields of variable length come last and end with the frame. So the
 //! decoder never allocates memory for a length field, which a corrupt message could make huge.
 
@@ -91,15 +93,14 @@ const SNAPSHOT_CHUNK: u8 = 14;
 const SNAPSHOT_ACK: u8 = 15;
 const NEWER_TERM: u8 = 16;
 
-/// Appends the encoded message to `out`. The records of entries are copied unchanged.
+/// Appends the encoded message to `out`. Its log entries are already encoded, and are copied unchanged.
 pub fn encode(message: &RaftMessage, out: &mut BytesMut) {
     for entry in encode_head(message, out) {
         out.put_slice(entry.record());
     }
 }
 
-/// Appends the encoded message to `out` without its entries, and returns those entries. The caller
-/// must send their records directly afterwards.
+/// Appends the encoded message to `out` without its entries, and returns those entries. The caller must send the [`Entry::record`] of each directly afterwards.
 pub fn encode_head<'a>(message: &'a RaftMessage, out: &mut BytesMut) -> &'a [Entry] {
     out.put_u8(tag(message));
     out.put_u64_le(message.term().0);
@@ -268,9 +269,7 @@ fn read_entries(input: &mut Bytes, prev: LogPosition, term: Term) -> Result<Vec<
         }
 
         if entry.upgrade() > Some(StoreFormat::LATEST) {
-            // This entry upgrades to a format that this release does not support, so later entries
-            // may have unknown commands. Stop decoding. The replica detects the upgrade and does
-            // not pass this message to Raft.
+            // This entry upgrades the store to a format that this release does not support, so later entries may have unknown commands. Stop decoding. The caller detects the upgrade in the last entry, and does not pass this message to Raft.
             input.clear();
             entries.push(entry);
             break;

@@ -4,6 +4,8 @@
 //! tokio runs tasks in the order in which they are woken, so a heartbeat could wait behind
 //! thousands of connections. This module therefore keeps one run queue per priority. A single tokio
 //! task serves the queues in rounds, each until it is empty or has used up its time slices.
+//!
+//! An *executor* is one thread that runs tasks. Each priority has a number of *CPU shares*, its weight when several priorities are busy, which determines its time slices per round.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -83,7 +85,9 @@ pub(super) fn spawn<T: 'static>(
         queues.runnable[priority as usize].push_back(runnable);
         let idle_waker = queues.idle_waker.take();
         drop(queues);
-        idle_waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = idle_waker {
+        waker.wake();
+        }
     });
     runnable.schedule();
     task
@@ -102,8 +106,7 @@ impl EpollScheduler {
             }
 
             for priority in TaskPriority::ALL {
-                // Poll for I/O between slices. On a worker executor all tasks have the same
-                // priority, so its sockets would otherwise wait for a whole round.
+                // Poll for I/O between slices. On a thread that only serves clients, all tasks have the same priority, so its sockets would otherwise wait until that priority has used all its slices.
                 let mut slices = priority.shares() / SHARES_PER_SLICE;
                 while self.run_slice(priority) && slices > 1 {
                     slices -= 1;

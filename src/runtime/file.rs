@@ -1,4 +1,6 @@
 //! Reads and writes one open file, with direct I/O if its filesystem and device support it.
+//!
+//! An *executor* is a thread that runs async tasks, on one of two *back ends*: io_uring or epoll. On io_uring, writes go through the ring. All other calls, and writes on epoll, block one of the executor's *disk threads*.
 
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
@@ -19,8 +21,7 @@ const ZEROS_BYTES: usize = 4 << 20;
 /// The pause before a transfer is repeated after `EAGAIN` or `EINTR`.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
-/// A file that is open for direct I/O. Both back ends open it with the same flags, so writes are
-/// equally durable on both.
+/// A file that is open for direct I/O. It has the same flags on io_uring and on epoll, so writes are equally durable on both.
 ///
 /// The file is held under a shared `flock`. An io_uring write can still be in flight after its
 /// process was killed, but it keeps the file open. The lock is therefore released only once all
@@ -187,7 +188,9 @@ fn write_buffer(parts: &[Bytes], padded_bytes: usize) -> Bytes {
         }
         _ => {
             let mut buffer = aligned_buffer(padded_bytes);
-            parts.iter().for_each(|part| buffer.extend_from_slice(part));
+            for part in parts {
+            buffer.extend_from_slice(part);
+            }
             assert!(buffer.len() <= padded_bytes, "the parts fit");
             buffer.resize(padded_bytes, 0);
             buffer.freeze()

@@ -1,5 +1,7 @@
 //! Provides async TCP, Unix and UDP sockets. IP sockets are bound with `SO_REUSEPORT`, unless they
 //! are bound exclusively.
+//!
+//! A socket belongs to the *executor* (the thread that runs async tasks) with which it is registered. Only a [`DetachedSocket`] can move to another one.
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
@@ -192,7 +194,10 @@ impl StreamSocket {
     pub(crate) fn set_nodelay_and_get_peer(&self) -> io::Result<Option<SocketAddr>> {
         let socket = self.0.socket();
         let remote = socket.peer_addr()?.as_socket().map(canonical);
-        remote.map_or(Ok(()), |_| socket.set_tcp_nodelay(true)).map(|()| remote)
+        if remote.is_some() {
+        socket.set_tcp_nodelay(true)?;
+        }
+        Ok(remote)
     }
 
     /// Enables TCP keepalive: the first probe is sent after `silence`, and later ones every

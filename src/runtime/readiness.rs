@@ -1,4 +1,6 @@
 //! Waits until a non-blocking socket can be read or written.
+//!
+//! On epoll, tokio tracks the readiness. On io_uring, a socket call that would block is followed by a poll request in the ring. Reads use a *multishot* poll, which stays active and reports each arrival of data. An *executor* is the thread that runs the async tasks.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -24,7 +26,7 @@ const CLOSED_EVENTS: usize = (POLLRDHUP | POLLHUP | POLLERR) as usize;
 /// A non-blocking socket that is registered with the executor. Only one task at a time may wait to
 /// read, and one to write.
 pub(super) enum WatchedSocket {
-    /// On io_uring: the wait state for reading and for writing, and the socket.
+    /// On io_uring: the two wait states, indexed by [`IoDirection`], and the socket.
     Uring([RefCell<ReadinessWait>; 2], Socket),
     Epoll(AsyncFd<Socket>),
 }
@@ -32,11 +34,14 @@ pub(super) enum WatchedSocket {
 /// What must happen on io_uring before the next read or write of a socket is attempted.
 #[derive(Default)]
 pub(super) enum ReadinessWait {
+    /// The poll request must report that the socket is ready.
     Request(RingRequest),
+    /// The timer must end; see [`HALF_CLOSED_PAUSE`].
     Pause(RingTimer),
     /// The multishot poll for reads is still active, but the socket may have more data, so the next
     /// read need not wait for it.
     Armed(RingRequest),
+    /// Nothing: the call may be attempted at once.
     #[default]
     None,
 }

@@ -1,5 +1,6 @@
-//! Drives the io_uring instance and the timers of one executor. In each iteration of the event
-//! loop, a single system call submits all queued requests and sleeps.
+//! Drives the io_uring instance (the *ring*) and the timers of one *executor*, a thread that runs async tasks. In each iteration of the event loop, a single system call submits all queued requests and sleeps.
+//!
+//! A *precise* timer wakes the executor at its deadline. A *lazy* timer may be late, so that it can share a wake-up with other work.
 //!
 //! The kernel counts a sleep in the ring as iowait and I/O pressure while any request is pending,
 //! and socket polls always are. An idle server would thus look busy with I/O. Only waiting for a
@@ -30,8 +31,7 @@ use super::uring::{try_with_ring, with_ring};
 const SUBMISSION_QUEUE_ENTRIES: u32 = 256;
 /// The `user_data` of requests whose completions are ignored, such as cancellations.
 const IGNORED_USER_DATA: u64 = u64::MAX;
-/// How long a lazy timer may be late while it waits for something else to wake the executor.
-/// Heartbeats normally wake it sooner.
+/// How long a lazy timer (one that need not be punctual) may be late while it waits for something else to wake the thread. Heartbeats normally wake it sooner.
 const LAZY_TIMER_SLACK: Duration = Duration::from_millis(60);
 
 pub(super) struct RingReactor {
@@ -78,7 +78,7 @@ struct RingRequestState {
     write_resources: Option<Box<dyn Any>>,
 }
 
-/// A future for one io_uring request. Dropping it cancels the request.
+/// A future for one io_uring request. It holds the request's key in the reactor's `requests`. Dropping it cancels the request.
 pub(super) struct RingRequest(usize);
 
 /// A timer with microsecond resolution. It fires only after the executor has polled for I/O, so a
@@ -118,14 +118,13 @@ impl RingReactor {
         // the thread may sleep in `ppoll` instead.
         let defers = features.defer_taskrun && features.timeout && features.no_iowait;
         let ring = set_up(SUBMISSION_QUEUE_ENTRIES, features.coop_taskrun, defers)?;
-        let (requests, timers) = Default::default();
         Ok(RingReactor {
             ring,
             features,
-            requests,
+            requests: Slab::new(),
             write_count: 0,
             has_new_write: false,
-            timers,
+            timers: [BTreeMap::new(), BTreeMap::new()],
             started_timer_count: 0,
         })
     }
@@ -135,8 +134,10 @@ impl RingReactor {
     pub(super) fn submit_and_poll(&mut self, may_sleep: bool, woken: &mut Vec<Waker>) {
         self.has_new_write = false;
 
-        let [precise, lazy] =
-            self.timers.each_ref().map(|timers| Some(timers.first_key_value()?.0.0));
+        let [precise, lazy] = self.timers.each_ref().map(|timers| {
+        let (&(earliest_deadline, _), _) = timers.first_key_value()?;
+        Some(earliest_deadline)
+        });
         let next = precise.into_iter().chain(lazy.map(|at| at + LAZY_TIMER_SLACK)).min();
         match next.map(|at| at.saturating_duration_since(Instant::now())) {
             _ if !may_sleep => expect_entered(self.ring.submit()),
@@ -170,6 +171,7 @@ impl RingReactor {
         }
     }
 
+    /// Returns whether `io_uring_enter` can sleep with a timeout, and without counting as iowait while no disk write is in flight.
     fn can_sleep_in_ring(&self) -> bool {
         self.features.timeout && (self.features.no_iowait || self.write_count > 0)
     }
@@ -209,13 +211,17 @@ impl RingReactor {
         queue.taskrun() || queue.cq_overflow()
     }
 
+    /// Stores the results from the completion queue in their requests, and adds the wakers of those requests to `woken`. Frees finished requests whose future was dropped.
     fn reap_completions(&mut self, woken: &mut Vec<Waker>) {
         for completion in self.ring.completion().filter(|cqe| cqe.user_data() != IGNORED_USER_DATA)
         {
             let key = completion.user_data() as usize;
             let request = &mut self.requests[key];
             if cqueue::more(completion.flags()) {
-                woken.extend(request.waker.clone().filter(|_| request.events == 0));
+                // A multishot request continues. If it has unread events, its task was already woken.
+                if request.events == 0 {
+                woken.extend(request.waker.clone());
+                }
                 request.events |= completion.result();
                 continue;
             }
@@ -230,8 +236,7 @@ impl RingReactor {
         }
     }
 
-    /// Flushes the submission queue if it is full. The executor queues one more request just before
-    /// it sleeps, and a flush at that point could wake tasks.
+    /// Flushes the submission queue if it is full. The executor calls this before it decides whether to sleep, because it may queue one more request then. If that request caused a flush, tasks could be woken unnoticed.
     pub(super) fn ensure_submission_space(&mut self) {
         if self.ring.submission().is_full() {
             self.flush();
@@ -254,10 +259,14 @@ impl RingReactor {
             // queue is overflowing.
             let mut woken = Vec::new();
             self.reap_completions(&mut woken);
-            woken.into_iter().for_each(Waker::wake);
+            for waker in woken {
+            waker.wake();
+            }
         }
     }
 
+    /// Adds `entry` to the submission queue, and flushes the queue first if it is full.
+    ///
     /// # Safety
     /// The memory that `entry` points to must stay valid as long as the kernel uses it.
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
@@ -268,6 +277,8 @@ impl RingReactor {
         }
     }
 
+    /// Queues a request, and returns the future for its result.
+    ///
     /// # Safety
     /// `entry` must point only to memory that `write_resources` owns.
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]

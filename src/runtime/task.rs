@@ -1,5 +1,4 @@
-//! Spawns tasks with priorities, and provides timers, on whichever back end the current executor
-//! uses.
+//! Spawns tasks with priorities, and provides timers, on whichever back end (io_uring or epoll) the current executor uses. An *executor* is one thread that runs async tasks.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,7 +13,7 @@ use super::{epoll, ring, uring};
 /// so that client load cannot delay heartbeats, votes or disk writes for long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TaskPriority {
-    /// The replica, its disk and its peer links. The first task of an executor has this priority.
+    /// The replica (Raft and the state machine), its disk and its peer links. The first task of an executor has this priority.
     Consensus,
     /// The connections of clients.
     Clients,
@@ -27,6 +26,7 @@ impl TaskPriority {
     pub(super) const ALL: [TaskPriority; 3] =
         [TaskPriority::Consensus, TaskPriority::Clients, TaskPriority::Handshakes];
 
+    /// Returns the weight of this class in the division of a busy executor's time.
     pub(super) fn shares(self) -> u16 {
         match self {
             TaskPriority::Consensus => 1000,

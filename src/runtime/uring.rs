@@ -1,4 +1,4 @@
-//! The io_uring back end: glommio's tasks and queues, over one [`RingReactor`].
+//! The io_uring back end of an *executor* (one thread that runs async tasks): glommio's tasks and queues, over one [`RingReactor`], which drives the io_uring instance (the *ring*).
 //!
 //! glommio's own reactor needs ten system calls and a memory barrier for each sleep. This module
 //! therefore keeps all I/O, timers and cross-thread wakes away from it. Tasks get this module's
@@ -42,8 +42,13 @@ thread_local! {
 }
 
 /// An executor that has not run yet.
-pub(super) struct UringExecutor(LocalExecutor, RingReactor, Arc<RemoteWakeQueue>);
+pub(super) struct UringExecutor {
+executor: LocalExecutor,
+ring: RingReactor,
+inbox: Arc<RemoteWakeQueue>,
+}
 
+/// The tasks of this thread's executor. A task's *key* is its index in `all`.
 struct TaskTable {
     /// For each task: whether it is runnable, and the waker that glommio has given it.
     all: Slab<(bool, Waker)>,
@@ -59,10 +64,16 @@ struct TaskTable {
 
 /// Collects the wakes that other threads send to this executor's tasks.
 struct RemoteWakeQueue {
-    /// The keys of the woken tasks, and whether the executor is about to sleep, in which case a
-    /// waker must also write to the eventfd.
-    state: Mutex<(Vec<usize>, bool)>,
+    state: Mutex<RemoteWakes>,
     wake_fd: EventFd,
+}
+
+#[derive(Default)]
+struct RemoteWakes {
+/// The keys of the woken tasks.
+keys: Vec<usize>,
+/// True if the executor is about to sleep, so the next waker must also write to the eventfd.
+is_sleeping: bool,
 }
 
 /// Wakes a task from any thread. After the task has ended, its key may be reused, which only causes
@@ -93,15 +104,13 @@ impl UringExecutor {
         let builder = LocalExecutorBuilder::default().preempt_timer(UNUSED_SLICE).io_memory(0);
         let executor = builder.make().map_err(|error| io::Error::other(error.to_string()))?;
         let wake_fd = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-        Ok(UringExecutor(
-            executor,
-            RingReactor::new(features)?,
-            Arc::new(RemoteWakeQueue { state: Mutex::default(), wake_fd }),
-        ))
+        let ring = RingReactor::new(features)?;
+        let inbox = Arc::new(RemoteWakeQueue { state: Mutex::default(), wake_fd });
+        Ok(UringExecutor { executor, ring, inbox })
     }
 
     pub(super) fn run<T>(self, main: impl Future<Output = T>) -> T {
-        let UringExecutor(executor, ring, inbox) = self;
+        let UringExecutor { executor, ring, inbox } = self;
         RING.set(Some(ring));
         TASKS.set(Some(TaskTable {
             all: Slab::new(),
@@ -124,7 +133,8 @@ impl UringExecutor {
             }));
 
             let reactor = glommio::spawn_local_into(run_reactor(inbox), queue(1000, "reactor"));
-            let output = register_task(main).0.await;
+            let (main_task, _) = register_task(main);
+            let output = main_task.await;
             with_tasks(|tasks| tasks.is_stopped = true);
             drop(reactor);
             output
@@ -194,8 +204,8 @@ fn register_task<T>(future: impl Future<Output = T>) -> (impl Future<Output = T>
     // may wake other tasks.
     let mut task = (Box::pin(future), TaskGuard(key), Waker::from(Arc::new(TaskWaker(key, inbox))));
     let poll = move |cx: &mut Context<'_>| {
-        let (future, entry, waker) = &mut task;
-        if !with_tasks(|tasks| tasks.begin_poll(entry.0, cx.waker())) {
+        let (future, TaskGuard(key), waker) = &mut task;
+        if !with_tasks(|tasks| tasks.begin_poll(*key, cx.waker())) {
             return Poll::Pending;
         }
         let poll = future.as_mut().poll(&mut Context::from_waker(waker));
@@ -253,10 +263,12 @@ impl TaskTable {
     /// writes to the eventfd.
     fn apply_remote_wakes(&mut self, will_sleep: bool) -> bool {
         let mut state = self.inbox.state();
-        let keys = mem::take(&mut state.0);
-        state.1 = will_sleep && self.runnable_count == 0;
+        let keys = mem::take(&mut state.keys);
+        state.is_sleeping = will_sleep && self.runnable_count == 0;
         drop(state);
-        keys.into_iter().for_each(|key| self.wake(key));
+        for key in keys {
+        self.wake(key);
+        }
         self.runnable_count == 0
     }
 
@@ -283,12 +295,14 @@ impl TaskTable {
             let _ =
                 pin!(glommio.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
         }
-        self.reactor.iter().filter(|_| !self.is_stopped).for_each(Waker::wake_by_ref);
+        if !self.is_stopped && let Some(reactor) = &self.reactor {
+        reactor.wake_by_ref();
+        }
     }
 }
 
 impl RemoteWakeQueue {
-    fn state(&self) -> MutexGuard<'_, (Vec<usize>, bool)> {
+    fn state(&self) -> MutexGuard<'_, RemoteWakes> {
         self.state.lock().expect("no task runs under this lock")
     }
 }
@@ -307,8 +321,8 @@ impl Wake for TaskWaker {
         }
 
         let mut state = inbox.state();
-        state.0.push(*key);
-        if mem::take(&mut state.1) {
+        state.keys.push(*key);
+        if mem::take(&mut state.is_sleeping) {
             drop(state);
             inbox.wake_fd.write(1).expect("the bell is read");
         }

@@ -1,5 +1,4 @@
-//! Provides primitives for waiting within one executor: a signal flag, a timeout, and access to the
-//! current task's waker.
+//! Provides primitives for waiting within one executor (a thread that runs async tasks): a signal flag, a timeout, and access to the current task's waker.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};

@@ -86,7 +86,7 @@ pub struct AuthSnapshotPart {
     /// The key that signs auth tokens. Backups omit it.
     #[prost(bytes = "bytes", tag = "4")]
     pub token_key: Bytes,
-    /// The value of `version` when `token_key` came into use.
+    /// The number of changes to the access control state (`version`) when `token_key` came into use.
     #[prost(uint64, tag = "5")]
     pub token_key_version: u64,
     /// The users in this part.

@@ -37,8 +37,7 @@ pub struct ClusterProposal {
     pub state: Option<RestoredState>,
 }
 
-/// Identifies the content of a restored store. Two restores of the same backup differ if they keep
-/// different amounts of history.
+/// Identifies the content of a store that was restored from a backup. Two restores of the same backup differ if they keep different amounts of history.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct RestoredState {
     /// The hash of the revision, keys, history, leases and users.

@@ -1,5 +1,4 @@
-//! Chooses the revision at which a cluster continues after a restore from a backup or a forced
-//! recovery.
+//! Chooses the revision at which a cluster continues after a restore from a backup, or after a forced recovery (a new cluster from one member's data). The jump to that revision is a *bump*.
 //!
 //! Clients may have seen revisions that the new cluster has lost, and there is no way to know how
 //! many. If the cluster reused one of them, an outdated compare could succeed, a lock's fencing
@@ -7,10 +6,7 @@
 //! because two restores of the same backup would continue at the same revision. The new revision is
 //! therefore derived from the wall clock, at a rate above any cluster's average write rate.
 //!
-//! Neither the new revision nor the one before it has events. The compacted revision is set to the
-//! earlier of the two. A store cannot distinguish a compacted revision without events from one
-//! whose delete events it has discarded, so compacting at the new revision would cancel the watch
-//! of a client that lists the keys and then watches from the revision of that list.
+//! Neither the new revision nor the one before it has events, and the compacted revision is set to the one before it. A client may list the keys at the new revision, and then watch from there. If that were the compacted revision, the store would cancel the watch: it cannot tell whether a compacted revision had no events, or had delete events that it has discarded.
 //!
 //! The clock-derived revision stays below [`MAX_BUMPED_REVISION`] (47 bits) until 2070. Until 2057
 //! it has at most 14 digits, which is all that Lua prints exactly.
@@ -36,7 +32,7 @@ pub struct RevisionBump {
     pub unix_ms: u64,
 }
 
-/// The reason why a bump is rejected: too few revisions would remain for later writes.
+/// The reason why the revision cannot be raised: too few revisions would remain for later writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BumpError {
     /// The wall clock is decades ahead.
@@ -72,8 +68,7 @@ impl RevisionBump {
         revision.prev()
     }
 
-    /// Returns true if a bump to the clock-derived revision would put the compacted revision above
-    /// `revision`, the store's last write.
+    /// Returns true if the clock-derived revision is far enough above `revision`, the store's last write, that the revision before it (which becomes the compacted revision) is also above.
     fn is_clock_ahead_of(self, revision: Revision) -> bool {
         RevisionBump::compacted_at(Revision(clock_revision(self.unix_ms))) > revision
     }

@@ -1,6 +1,8 @@
-//! Defines lock claims, as stored in the log and in snapshots. A claim records that a `Lock` or
-//! `Campaign` call relies on a key, so that cancelling one call does not delete a key that its
-//! retry still needs. `store/lease/lock_claims.rs` explains the protocol.
+//! Defines lock claims, as stored in the log and in snapshots. `store/lease/lock_claims.rs` explains the protocol.
+//!
+//! A *claim* records that a `Lock` or `Campaign` call relies on a key, so that cancelling one call does not delete a key that its retry still needs. A call that does not obtain the lock logs a *withdrawal*, and the key is deleted with its last claim.
+//!
+//! A claim may reach the log after its own withdrawal, and would then stay forever. So the store has a counter, the *claim epoch*. A withdrawal can raise it, and claims from earlier epochs are ignored.
 //!
 //! The protobuf field numbers and the transaction that a claim expands to are part of the on-disk
 //! format and must not change.
@@ -28,17 +30,15 @@ pub struct LockClaim {
     /// The unique id of the call that makes the claim.
     #[prost(uint64, tag = "4")]
     pub id: u64,
-    /// The store's claim epoch when the member proposed the claim. The claim is ignored if a
-    /// withdrawal has raised the epoch since.
+    /// The store's claim epoch (a counter that invalidates claims in flight) when the member proposed this claim. The claim is ignored if a withdrawal has raised the epoch since.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
-    /// The id of an earlier claim on the key whose call already holds the lock. If the key has that
-    /// claim, withdrawals no longer delete the key.
+    /// The id of an earlier claim on the key whose call already holds the lock. If the key has that claim, the key is in use, so cancelled calls no longer delete it.
     #[prost(uint64, optional, tag = "6")]
     pub granted: Option<u64>,
 }
 
-/// Removes a claim from a lock's key, and deletes the key if no other claim remains.
+/// Removes a claim (the record that one call relies on a lock's key), and deletes the key if no other claim remains.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimWithdrawal {
     /// The key of the claim.
@@ -47,16 +47,15 @@ pub struct ClaimWithdrawal {
     /// The id of the claim.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// Raises the store's claim epoch to at least this number, so that a claim that is still in
-    /// flight is ignored when it arrives.
+    /// Raises the store's claim epoch to at least this number. Claims that were proposed in earlier epochs are then ignored, so the withdrawn claim has no effect if it is still in flight.
     #[prost(uint64, tag = "3")]
     pub min_epoch: u64,
 }
 
-/// One part of the lock claims in a snapshot.
+/// One part of the lock claims in a snapshot. A claim records that a `Lock` or `Campaign` call relies on a key.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimSnapshotPart {
-    /// The store's claim epoch. It is repeated in every part.
+    /// The store's claim epoch; claims that were proposed in an earlier one are ignored. It is repeated in every part.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// The claims in this part.
@@ -64,7 +63,7 @@ pub struct ClaimSnapshotPart {
     pub claims: Vec<StoredClaim>,
 }
 
-/// A lock claim as stored in a snapshot.
+/// A lock claim as stored in a snapshot: the record that one `Lock` or `Campaign` call relies on a key.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct StoredClaim {
     /// The key of the claim.

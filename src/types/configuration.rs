@@ -9,6 +9,8 @@
 //!
 //! Only the last 256 removed ids are kept. A server with an older id can join again, but only as a
 //! learner.
+//!
+//! A *node id* identifies a server's data directory, and Raft uses it. A *member id* identifies a member in etcd's API. The two are equal unless the *member list* has an entry that says otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,8 +104,7 @@ impl Configuration {
         members.chain(self.member_list.entries.iter().flat_map(MemberEntry::addrs))
     }
 
-    /// Returns whether any member has the peer address `addr`. The result is also true for an
-    /// address in a member's peer URLs.
+    /// Returns whether any member has the peer address `addr`, either as its `peer_addr` or among its peer URLs in the member list.
     #[must_use]
     pub fn has_member_at(&self, addr: &str) -> bool {
         self.members.keys().any(|id| !self.is_member_at_other_addr(*id, addr))
@@ -235,7 +236,9 @@ impl Configuration {
 
         assert!(self.removed.len() <= MAX_REMOVED, "too many removed ids");
         out.put_u16_le(self.removed.len() as u16);
-        self.removed.iter().for_each(|id| out.put_u64_le(id.0));
+        for id in &self.removed {
+        out.put_u64_le(id.0);
+        }
 
         if !self.member_list.is_empty() {
             self.member_list.encode_length_delimited(out).expect("the buffer grows");

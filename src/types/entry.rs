@@ -12,18 +12,17 @@
 //!     u32      u32      u64              u64              u32    u8          length - 32 bytes
 //! ```
 //!
-//! All integers are little-endian. `length` is that of the whole record. `crc32` covers the bytes
-//! from 4 to `length`. `count` is the number of commands, from which revisions are computed.
+//! These bytes are the entry's *record*. All integers are little-endian. `length` is that of the whole record. The CRC-32 covers the bytes from 4 to `length`. `count` is the number of commands, from which revisions are computed.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 use super::{Index, Term};
 
-/// The size of a record's header.
+/// The size of the header of an encoded entry.
 pub const HEADER_BYTES: usize = 32;
 
-/// The maximum size of a record from a peer or a disk, including its header.
+/// The maximum size of an encoded entry from a peer or a disk, including its header.
 pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 
 /// The maximum overhead of an entry in the log on disk. Each write has one block header, and may
@@ -41,7 +40,7 @@ pub enum EntryKind {
     Configuration,
 }
 
-/// An entry of the replicated log. Clones share the record.
+/// An entry of the replicated log. Clones share its encoded bytes (the record).
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Entry {
     /// The whole record, with a valid header.

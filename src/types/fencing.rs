@@ -1,6 +1,6 @@
-//! Defines the handshake data with which a cluster that was created by a forced recovery fences the
-//! members of the cluster that it replaced. `replica/lifecycle/membership/fencing.rs` explains the
-//! protocol.
+//! Defines the handshake data with which a new cluster *fences* (stops) the members of the cluster that it replaced, so that both cannot serve at once.
+//!
+//! A *forced recovery* creates the new cluster from one member's log. When a former member connects to that member, the handshake rejects it with a [`SuccessorCluster`], and the former member stops. `replica/lifecycle/membership/fencing.rs` explains the protocol.
 
 use super::{ClusterId, NodeId, PredecessorLog};
 

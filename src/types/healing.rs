@@ -1,6 +1,8 @@
 //! Defines the messages with which members compare hashes of their stores, and with which a server
 //! with corrupt data asks to rebuild it from the cluster. `replica/apply/comparison.rs` and
 //! `replica/lifecycle/membership/healing.rs` explain the protocols.
+//!
+//! To *heal* is to rejoin under a new node id, and copy the data from the other members. The request and its reply travel as a *push-pull*: one exchange on gossip's stream connections, which needs no common cluster.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};
@@ -129,13 +131,13 @@ impl HealRequest {
         ClusterMember { name, peer_addr, rpc_addr }
     }
 
-    /// Encodes the request as the body of a push-pull.
+    /// Encodes the request for gossip's stream connection (a push-pull).
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         [REQUEST_PREFIX, &self.encode_to_vec()].concat().into()
     }
 
-    /// Decodes the body of a push-pull. Returns `None` if it is anything else.
+    /// Decodes a request from gossip's stream connection. Returns `None` if the bytes are anything else.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<HealRequest> {
         HealRequest::decode(bytes.strip_prefix(REQUEST_PREFIX)?).ok()
@@ -143,13 +145,13 @@ impl HealRequest {
 }
 
 impl HealReply {
-    /// Encodes the reply as the body of a push-pull.
+    /// Encodes the reply for gossip's stream connection (a push-pull).
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         self.encode_to_vec().into()
     }
 
-    /// Decodes the body of a push-pull.
+    /// Decodes the result of [`HealReply::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<HealReply> {
         HealReply::decode(bytes).ok()

@@ -46,8 +46,7 @@ impl StoreFormat {
     pub const LARGE_TXNS: StoreFormat = StoreFormat(3);
     /// Limits the number of bytes that a transaction may compare to sort results by value.
     pub const METERED_SORTS: StoreFormat = StoreFormat(4);
-    /// Adds prefix quotas and lease owners. Snapshots contain both, and also a summary of the
-    /// compacted deletes.
+    /// Adds size quotas for key prefixes, and records the user who was granted each lease. Snapshots contain both, and also a summary of the deletes whose events were compacted.
     pub const QUOTAS: StoreFormat = StoreFormat(5);
     /// Allows a nested transaction to delete a key that an earlier nested transaction has put.
     pub const PUT_THEN_DELETE: StoreFormat = StoreFormat(5);

@@ -12,6 +12,8 @@
 //!
 //! A reservation can be used only once, and has no vote. Its server joins as a learner like any
 //! other, so `MemberAdd` can never make the cluster lose its quorum.
+//!
+//! The list also names the cluster's *predecessors*: the clusters that it has replaced by a *forced recovery* (`force-new-cluster`), which creates a new cluster from one member's log. [`PeerInfo`] holds the URLs and other settings that each server reports to its peers.
 
 use std::net::SocketAddr;
 
@@ -131,8 +133,7 @@ pub struct PeerInfo {
     /// The server is shutting down, so a leader should not transfer leadership to it.
     #[prost(bool, tag = "4")]
     pub is_draining: bool,
-    /// The memory that a running snapshot or backup pins on the server. The leader compacts more
-    /// history to make up for it.
+    /// The memory that the server cannot free while a snapshot or backup is running. The leader compacts more history to make up for it.
     #[prost(uint64, tag = "5")]
     pub pinned_bytes: u64,
     /// Identifies the server's release. Each release increases this number.
@@ -177,7 +178,7 @@ pub struct MemberChange {
     /// The URLs of a member that is added or updated.
     #[prost(string, repeated, tag = "3")]
     pub peer_urls: Vec<String>,
-    /// The number of this attempt.
+    /// A random number for this attempt, by which the sender recognizes the leader's rejection of it.
     #[prost(fixed64, tag = "4")]
     pub number: u64,
     /// The reason for a rejection. The leader sets it and sends the request back.
@@ -377,8 +378,10 @@ impl MemberEntry {
     /// settings, as after `MemberUpdate`. Prefers an address that is not a loopback address.
     #[must_use]
     pub fn overridden_addr(&self) -> Option<String> {
-        let best = addresses(&self.peer_urls).min_by_key(|address| address.starts_with("127."));
-        best.filter(|_| !urls_overlap(&self.peer_urls, &self.advertised))
+        if urls_overlap(&self.peer_urls, &self.advertised) {
+        return None;
+        }
+        addresses(&self.peer_urls).min_by_key(|address| address.starts_with("127."))
     }
 }
 
@@ -417,7 +420,10 @@ pub fn addresses(urls: &[String]) -> impl Iterator<Item = String> {
 /// socket.
 #[must_use]
 pub fn host_and_port(addr: &str) -> Option<(&str, u16)> {
-    let (host, port) = addr.rsplit_once(':').filter(|_| !addr.starts_with("unix://"))?;
+    if addr.starts_with("unix://") {
+    return None;
+    }
+    let (host, port) = addr.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
@@ -429,9 +435,11 @@ fn address_of(url: &str) -> Option<String> {
         return None;
     } else if matches!(scheme, "unix" | "unixs") {
         return Some(format!("unix://{rest}"));
-    }
+        } else if !matches!(scheme, "http" | "https") {
+        return None;
+        }
 
-    let (host, port) = rest.rsplit_once(':').filter(|_| matches!(scheme, "http" | "https"))?;
+    let (host, port) = rest.rsplit_once(':')?;
     let host = host.to_ascii_lowercase();
     let port = port.parse::<u16>().ok()?;
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);

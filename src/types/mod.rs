@@ -82,7 +82,7 @@ pub struct HardState {
 /// Whether a server enforces the quota on the total size of its store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QuotaState {
-    /// There is no quota, or the store has not caught up.
+    /// There is no quota, or the store has not yet caught up with the log since the server started.
     #[default]
     Unknown,
     /// The store has exceeded the quota ever since the server started, so the quota is not enforced
@@ -115,8 +115,7 @@ pub struct Lease {
     pub id: i64,
     /// The time to live after a grant or a renewal, in seconds.
     pub ttl_s: u64,
-    /// The time that was left at the last [tick](LeaseCommand::Tick). `None` if the lease was
-    /// granted or renewed since.
+    /// The time that was left when the log last [advanced the time of leases](LeaseCommand::Tick). `None` if the lease was granted or renewed since.
     pub left_ms: Option<u64>,
 }
 

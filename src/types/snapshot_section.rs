@@ -1,6 +1,8 @@
 //! Defines the snapshot sections that were added in [format 5](super::StoreFormat::QUOTAS): prefix
 //! quotas, lease owners, and a summary of compacted deletes. The protobuf field numbers are part of
 //! the on-disk format and must not change.
+//!
+//! The *owner* of a lease is the user who requested it. The *summary of compacted deletes* lists the key ranges in which keys were deleted. With it, a watch may start below the compacted revision if it provably missed no event.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
@@ -12,11 +14,10 @@ pub enum SnapshotSection {
     /// summed while the keys load.
     #[prost(message, tag = "1")]
     Quotas(QuotaSection),
-    /// The owners of some leases.
+    /// The users to whom some of the leases were granted.
     #[prost(message, tag = "2")]
     Owners(LeaseOwnerSection),
-    /// The summary of the compacted deletes. It differs between members, so store hashes and
-    /// backups exclude it.
+    /// The key ranges with deletes whose events were compacted. They differ between members, so store hashes and backups exclude them.
     #[prost(message, tag = "3")]
     Deletes(DeleteSummarySection),
 }
@@ -41,7 +42,7 @@ pub struct PrefixQuota {
     pub limit_bytes: u64,
 }
 
-/// The owners of some leases.
+/// The users to whom some of the leases were granted.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LeaseOwnerSection {
     /// The users and their leases. A user with many leases may appear in several sections.

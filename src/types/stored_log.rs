@@ -8,7 +8,7 @@ use super::{Entry, EntryKind, Index, Term};
 /// in memory for entries that are only on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredLogSummary {
-    /// The first index of each term.
+    /// Each term in the range, after the index of its first entry there, in ascending order.
     terms: Vec<(Index, Term)>,
     last: Index,
     configurations: Vec<Entry>,
@@ -36,8 +36,11 @@ impl StoredLogSummary {
     /// Returns the term of the entry at `index`, or `None` if that index is outside the range.
     #[must_use]
     pub fn term(&self, index: Index) -> Option<Term> {
+        if index > self.last {
+        return None;
+        }
         let started_count = self.terms.partition_point(|(first, _)| *first <= index);
-        self.terms[..started_count].last().filter(|_| index <= self.last).map(|(_, term)| *term)
+        self.terms[..started_count].last().map(|(_, term)| *term)
     }
 
     /// Returns the entries that are configurations.
@@ -53,8 +56,7 @@ impl StoredLogSummary {
         }
         self.last = entry.index();
         if entry.kind() == EntryKind::Configuration {
-            // Copy the record. It may be a slice of a whole segment, which it would otherwise keep
-            // in memory.
+            // Copy the entry's bytes. They may be a slice of the buffer of a whole log file, which they would otherwise keep in memory.
             self.configurations.push(Entry::from_copy(Bytes::copy_from_slice(entry.record())));
         }
     }
@@ -72,7 +74,9 @@ impl StoredLogSummary {
     pub fn drop_before(&mut self, first_kept: Index) {
         let term = self.term(first_kept);
         self.terms.retain(|(first, _)| *first > first_kept);
-        self.terms.splice(..0, term.map(|term| (first_kept, term)));
+        if let Some(term) = term {
+        self.terms.insert(0, (first_kept, term));
+        }
         self.configurations.retain(|entry| entry.index() >= first_kept);
     }
 }
@@ -80,7 +84,9 @@ impl StoredLogSummary {
 impl<'a> FromIterator<&'a Entry> for StoredLogSummary {
     fn from_iter<I: IntoIterator<Item = &'a Entry>>(entries: I) -> StoredLogSummary {
         let mut stored = StoredLogSummary::default();
-        entries.into_iter().for_each(|entry| stored.push(entry));
+        for entry in entries {
+        stored.push(entry);
+        }
         stored
     }
 }

@@ -7,12 +7,13 @@
 //!   durable writes ─────────────> settle ──> call
 //! ```
 //!
-//! | timeout | at least | grows to |
-//! |---|---|---|
-//! | election | its setting, and three heartbeat intervals | three round trips; up to 4 s after missed heartbeats and failed campaigns |
-//! | a call without a leader | 5 s | three times the election timeout and four fsyncs, which an election takes |
-//! | a silent link | 5 s | six round trips, or twice the setting |
-//! | a probe of gossip | 200 ms | two round trips, or two thirds of the setting |
+//! | timeout | limits | at least | grows to |
+//! |---|---|---|---|
+//! | election | the silence of a leader or a majority | the setting `election-timeout`, and three heartbeat intervals | three round trips; up to 4 s after missed heartbeats and failed campaigns |
+//! | settle | an election or a commit, with its disk writes | the election timeout | the election timeout plus four fsyncs |
+//! | call | the wait of a client's call for a leader | 5 s | three settle timeouts |
+//! | link | the silence of a peer connection | 5 s | six round trips, or twice `election-timeout` |
+//! | gossip probe | the wait for the ack of a gossip ping | 200 ms | two round trips, or two thirds of `election-timeout` |
 //!
 //! Raft's safety does not depend on these timeouts. The settings are their lower bound. The
 //! timeouts grow immediately, and shrink by half in about 20 seconds.
@@ -119,7 +120,7 @@ impl AdaptiveTiming {
         self.election_ms() + self.voting_ms()
     }
 
-    /// Returns the time for which a call waits for a leader.
+    /// Returns the time for which a client's call waits for a leader.
     #[must_use]
     pub fn call_ms(&self) -> u64 {
         MIN_CALL_AND_LINK_TIMEOUT_MS.max(3 * self.settle_ms())

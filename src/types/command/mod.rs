@@ -24,6 +24,8 @@
 //!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
 //!
+//! The *format* is the version of the rules by which the store applies commands, and an *upgrade* raises it. A *tick* logs the passage of time, by which leases expire. A *claim* records that a `Lock` or `Campaign` call relies on a key. A *forwarded batch* holds commands that a follower has passed to the leader; its *origin* identifies the follower's process.
+//!
 //! A leader logs kinds 3 and above only once all members support them. An upgrade is always the
 //! first command of its entry, and its encoding is the same in all formats, so that an older server
 //! can detect that it cannot apply the rest of the log.
@@ -181,7 +183,7 @@ pub enum LeaseCommand {
     Revoke(i64),
     /// Restarts the time to live of up to [`MAX_RENEWALS`] leases. Unknown ids are ignored.
     Renew(Vec<i64>),
-    /// States that at least this many milliseconds have passed since the last tick.
+    /// Advances the time by which leases expire: at least this many milliseconds have passed since the previous `Tick`.
     Tick(u64),
 }
 
@@ -226,7 +228,7 @@ pub enum CommandError {
     /// The change of users or roles does not decode.
     #[error("a change of users or roles is malformed")]
     Auth,
-    /// The claim or its withdrawal does not decode.
+    /// A [`LockClaim`] or [`ClaimWithdrawal`] does not decode.
     #[error("a claim on a lock is malformed")]
     Claim,
     /// The length of the key or value is outside the limits.
@@ -289,7 +291,10 @@ impl Command {
             Command::Txn(request) => request.encoded_len(),
             Command::Compact(_) => size_of::<u64>(),
             Command::Upgrade(_) => size_of::<u8>(),
-            Command::Lease(command) => size_of_val(&command.encoding().1[..]),
+            Command::Lease(command) => {
+            let (_, numbers) = command.encoding();
+            size_of_val(&numbers[..])
+            }
             Command::Auth(change) => change.encoded_len(),
             Command::Claim(claim) => claim.encoded_len(),
             Command::Withdraw(withdrawal) => withdrawal.encoded_len(),
@@ -311,6 +316,7 @@ impl EntryBuilder {
             _ => (None, command),
         };
 
+        // These own the bytes that `value` borrows in some of the arms below.
         let (number, format);
         let (kind, key, value) = match command {
             Command::Set { key, value } | Command::SetAsUser { key, value, .. } => {
@@ -329,9 +335,9 @@ impl EntryBuilder {
             }
             Command::Batch(BatchId { origin, number }) => {
                 self.begin_command(BATCH, user, 0, size_of::<[u64; 2]>());
-                return [origin, number]
-                    .into_iter()
-                    .for_each(|field| self.body_mut().put_u64_le(*field));
+                self.body_mut().put_u64_le(*origin);
+                self.body_mut().put_u64_le(*number);
+                return;
             }
             Command::Compact(revision) => {
                 number = revision.0.to_le_bytes();
@@ -348,7 +354,10 @@ impl EntryBuilder {
             Command::Lease(command) => {
                 let (kind, numbers) = command.encoding();
                 self.begin_command(kind, user, 0, size_of_val(&numbers[..]));
-                return numbers.into_iter().for_each(|number| self.body_mut().put_i64_le(number));
+                for number in numbers {
+                self.body_mut().put_i64_le(number);
+                }
+                return;
             }
         };
 
@@ -379,7 +388,7 @@ impl EntryBuilder {
         assert!(within_limits(kind, key_bytes, value_bytes), "a command is outside the limits");
         self.count_commands(1);
         let body = self.body_mut();
-        body.put_u8(user.map_or(kind, |_| kind | HAS_USER_FLAG));
+        body.put_u8(if user.is_some() { kind | HAS_USER_FLAG } else { kind });
         body.put_u16_le(key_bytes as u16);
         body.put_u32_le(value_bytes as u32);
         if let Some(user) = user {
@@ -418,7 +427,7 @@ pub fn are_renewals(body: &[u8]) -> bool {
     CommandHeader::iter(body).all(|header| header.kind == RENEW)
 }
 
-/// Returns whether a batch has an upgrade, which only a leader may add.
+/// Returns whether a batch has an upgrade of the store format, which only a leader may add.
 #[must_use]
 pub fn has_upgrade(body: &[u8]) -> bool {
     CommandHeader::iter(body).any(|header| matches!(header.kind, UPGRADE | FINALIZE))
@@ -475,8 +484,11 @@ impl CommandHeader {
             return Err(CommandError::Kind(kind_byte));
         }
 
-        let user = (kind_byte != kind).then(|| body.try_get_u64_le().map(UserId));
-        let user = user.transpose().map_err(|_| CommandError::Short)?;
+        let user = if kind_byte & HAS_USER_FLAG != 0 {
+        Some(UserId(body.try_get_u64_le().map_err(|_| CommandError::Short)?))
+        } else {
+        None
+        };
         if !within_limits(kind, key_bytes, value_bytes) {
             return Err(CommandError::Size { key_bytes, value_bytes });
         }
@@ -490,7 +502,9 @@ impl CommandHeader {
     /// Iterates over the headers of the commands in `body`, up to the first malformed one.
     fn iter(mut body: &[u8]) -> impl Iterator<Item = CommandHeader> {
         std::iter::from_fn(move || {
-            CommandHeader::read(body).ok().inspect(|header| body = &body[header.command_bytes()..])
+            let header = CommandHeader::read(body).ok()?;
+            body = &body[header.command_bytes()..];
+            Some(header)
         })
     }
 

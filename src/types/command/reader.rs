@@ -1,5 +1,7 @@
 //! Iterates over the commands in an encoded batch, either decoding them fully or reading only their
 //! headers.
+//!
+//! The *body* of a log entry is a sequence of commands. Each has a header with its kind and lengths, then a key, then a value. A follower *forwards* its clients' commands to the leader in batches, and a `BATCH` command marks the start of each in the body.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -34,7 +36,10 @@ pub fn inspect_commands(
         // command.
         let command = command?;
         if matches!(command.header.kind, TXN | AUTH | CLAIM | WITHDRAW) {
-            command.decode()?.txn().into_iter().for_each(&mut inspect);
+        let decoded = command.decode()?;
+        if let Some(txn) = decoded.txn() {
+        inspect(txn);
+        }
         }
         count += 1;
     }
@@ -48,7 +53,7 @@ pub struct CommandIter {
 }
 
 impl CommandIter {
-    /// Reads a batch that is not in an entry, such as a forwarded one.
+    /// Iterates over the commands in `body`, which need not come from an entry: it may be a batch that a follower has forwarded.
     #[must_use]
     pub fn decode(body: Bytes) -> CommandIter {
         CommandIter { rest: body }
@@ -66,7 +71,7 @@ impl CommandIter {
         self.rest.advance(consumed_bytes);
     }
 
-    /// Returns the forwarded batches, each with the position of its first command.
+    /// Returns the batches that followers have forwarded, each with the position of its first command. Positions count the remaining commands from 0, including the markers that begin the batches.
     pub fn batches(&self) -> impl Iterator<Item = (BatchId, u32)> {
         let mut end = 0;
         CommandHeader::iter(&self.rest).zip(1..).filter_map(move |(header, next)| {

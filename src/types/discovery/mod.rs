@@ -1,8 +1,13 @@
 //! Defines the messages with which servers find each other's clusters, and bootstrap new ones.
 //!
-//! A server sends a [`DiscoveryRequest`] with its own state, and gets a [`DiscoveryReply`] with the
-//! state of the receiver. Both travel over gossip's push-pull connections, which work even between
-//! servers that share no cluster. `discovery/wire.rs` has their encoding.
+//! A server sends a [`DiscoveryRequest`] with its own state, and gets a [`DiscoveryReply`] with the state of the receiver. Both travel over gossip's request-response (*push-pull*) connections, which work even between servers that share no cluster. `discovery/wire.rs` has their encoding.
+//!
+//! - A server's *seeds* are the addresses that it is configured to contact in search of a cluster.
+//! - Servers without a cluster agree on a new one by Paxos. A *ballot* is one attempt to do so.
+//! - A *copy* is data that a server has restored from a backup, and its *origin* is the hash of that backup.
+//! - A *forced recovery* creates a new cluster from one member's log, and replaces the old cluster.
+//! - A *reservation* is an entry that `MemberAdd` has created for a server that has not joined yet.
+//! - A server's address is *unconfirmed* if it differs from the one in its own log, and the cluster has not accepted the change. The data directory may then be a duplicate of a running member's.
 
 mod wire;
 
@@ -21,10 +26,9 @@ pub use wire::PushPullRequest;
 pub struct DiscoveryRequest {
     /// The sender.
     pub from: ServerDescription,
-    /// The sender has no cluster, and the receiver is one of its seeds.
+    /// The sender has no cluster, and the receiver is one of its seeds (the addresses that it is configured to contact).
     pub is_to_seed: bool,
-    /// The sender's address according to its own log, if it now runs at a different, unconfirmed
-    /// address.
+    /// The sender's address according to its own log, if it now runs at a different address that its cluster has not confirmed.
     pub former_addr: Option<String>,
 }
 
@@ -37,13 +41,12 @@ pub struct DiscoveryReply {
     pub joins_ballots: bool,
     /// The sender's cluster has another server with the name of the requester.
     pub has_duplicate_name: bool,
-    /// If the sender's cluster replaced the requester's by a forced recovery: the log that the
-    /// recovery started from.
+    /// If the sender's cluster was created by a forced recovery and replaces the requester's cluster: the log that the recovery started from.
     pub forced_from: Option<PredecessorLog>,
     /// The requester's etcd member id, if the sender's cluster has a leader and has reserved a
     /// member entry with that id.
     pub reserved_id: Option<u64>,
-    /// The requester runs at an unconfirmed address, and the sender's cluster has removed it.
+    /// The requester runs at another address than its own log lists, and the sender's cluster has removed it.
     pub has_removed_requester: bool,
 }
 
@@ -69,8 +72,7 @@ pub struct ServerDescription {
 pub enum LifecycleState {
     /// The server is empty or was restored from a backup, and has no cluster yet.
     Searching(SearchingState),
-    /// During a migration from etcd, the server replaces the etcd member with this id. That member
-    /// missed the write freeze, so its data is not the frozen state that the others migrate.
+    /// During a migration from etcd, the server replaces the etcd member with this id. That member missed `mokv migrate freeze`, which stops all writes, so its data is not the final state that the others migrate.
     MissedFreeze(u64),
     /// The server belongs to a cluster.
     Member(JoinedState),
@@ -83,18 +85,17 @@ pub struct SearchingState {
     pub copy: Option<RestoredCopy>,
     /// The server's Paxos acceptor state, or `None` if it takes no part in bootstrap ballots.
     pub acceptor: Option<AcceptorState>,
-    /// The server reaches enough other servers to start a bootstrap ballot.
+    /// The server reaches enough other servers to propose a new cluster in a Paxos ballot.
     pub is_candidate: bool,
-    /// All of the server's seeds respond to it.
+    /// All of the server's seeds (the addresses that it is configured to contact) respond to it.
     pub reaches_all_seeds: bool,
-    /// The clusters whose data still exists on the server's seeds.
+    /// The clusters whose data still exists on the server's seeds (the servers that it is configured to contact).
     pub seed_clusters: BTreeSet<ClusterId>,
-    /// The addresses of the server's seeds.
+    /// The addresses that the server is configured to contact in search of a cluster.
     pub seeds: Vec<String>,
     /// The server has the setting `non-voter`, so it does not count towards the quorum of a ballot.
     pub is_non_voter: bool,
-    /// The server has the setting `bootstrap`, and nothing bars it from creating a cluster without
-    /// a ballot.
+    /// The server has the setting `bootstrap`, and nothing bars it from creating a cluster on its own, without a Paxos ballot.
     pub bootstraps_alone: bool,
 }
 
@@ -108,7 +109,7 @@ pub struct RestoredCopy {
     pub state: Option<RestoredState>,
     /// The names of the initial members that were specified for the restore. Empty if none were.
     pub member_names: Vec<String>,
-    /// In a migration from etcd, the id of the frozen etcd member that the data comes from.
+    /// In a migration from etcd, the id of the etcd member that the data comes from, after its writes were stopped.
     pub etcd_id: Option<u64>,
     /// The server's entry for the member list, if its peer URLs in that list differ from those in
     /// its settings.
@@ -126,7 +127,7 @@ pub struct JoinedState {
     pub has_leader: bool,
     /// The server has no log entry, snapshot or vote yet.
     pub is_blank: bool,
-    /// All of the server's seeds respond, and none of them has data of this cluster.
+    /// All of the server's seeds (the addresses that it is configured to contact) respond, and none of them has data of this cluster.
     pub seeds_lack_data: bool,
     /// The clusters that this cluster has replaced by forced recoveries. Once the server has
     /// decided to force a new cluster, its current cluster is listed too.

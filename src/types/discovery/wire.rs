@@ -1,9 +1,6 @@
-//! Encodes the discovery requests and replies of `discovery/mod.rs`, and distinguishes them from
-//! other messages on gossip's push-pull connections.
+//! Encodes the requests and replies with which servers discover each other's clusters (`discovery/mod.rs`). They share gossip's request-response (*push-pull*) connections with other messages, so they begin with a prefix.
 //!
-//! For compatibility with released servers, one flat protobuf message serves for requests and
-//! replies in every state. A nonzero `cluster` means that the sender is a member. A nonzero
-//! `origin` without a cluster means that the sender has restored a backup.
+//! For compatibility with released servers, one flat protobuf message serves for requests and replies in every state. A nonzero `cluster` means that the sender is a member. A nonzero `origin` (the hash of a backup) without a cluster means that the sender has restored that backup. If only `etcd_id` is nonzero, the sender replaces an etcd member that missed the write freeze of a migration. The fields are documented on the types that they are decoded into.
 
 use bytes::Bytes;
 use prost::Message;
@@ -165,9 +162,7 @@ impl DiscoveryReply {
         Some(DiscoveryReply {
             joins_ballots: wire.joins_ballots,
             has_duplicate_name: wire.has_duplicate_name,
-            // The wire field has two uses. A log of another cluster is the reply's `forced_from`. A
-            // log of the sender's own cluster stays in the message, and becomes the sender's
-            // `forcing`.
+            // `forced_log` has two uses. If it names another cluster, a forced recovery has replaced that cluster with the sender's, and it becomes `forced_from`. If it names the sender's own cluster, the sender is about to force a recovery, and `into_sender` turns it into `forcing`.
             forced_from: wire.forced_log.take_if(|log| log.cluster != wire.cluster),
             reserved_id: has_reserved_id.then_some(wire.etcd_id),
             has_removed_requester: wire.has_removed_requester,
