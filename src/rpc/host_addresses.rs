@@ -48,9 +48,7 @@ impl HostAddresses {
         self.lock().ips.clone()
     }
 
-    /// Serves the port of `first` at all other published addresses, until the future is dropped.
-    /// `open` binds one address, and returns a future that owns and serves the socket. This
-    /// function works on any executor.
+    /// Listens with the port number of `first`, which the caller has already bound, on all other current addresses, until the future is dropped. `open` binds one address, and returns a future that owns and serves the socket. This function works on any executor.
     pub(crate) async fn serve_extra<F: Future<Output = ()>>(
         self,
         first: SocketAddr,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::oneshot;
 
-/// The most concurrent lookups: enough for one per peer, and some for the seeds.
+/// The most concurrent lookups: enough for one per peer, and some for the seeds (the configured addresses through which a server finds its cluster).
 const MAX_LOOKUPS: usize = 64;
 
 static RUNNING: AtomicUsize = AtomicUsize::new(0);

@@ -1,9 +1,10 @@
-//! Network protocols: gRPC and JSON for clients, links and gossip for peers.
+//! Network protocols: gRPC and JSON for clients, Raft messages and gossip for peers.
 //!
 //! ```text
-//!   client   the port for clients        peer   the port for other members
-//!        \                               /
-//!         stream   a socket, with or without tls
+//!   client_port   the port for clients        peer   the port for other members
+//!            \                                /
+//!             stream   a socket, with or without tls
+//! ```
 //! ```
 //!
 //! This module calls the rest of the server only through three traits:

@@ -1,7 +1,7 @@
 //! Resolves names in a statically linked program, without the system's NSS modules.
 //!
 //! glibc loads the NSS modules that `/etc/nsswitch.conf` lists. They bring a second C library into
-//! a static program, and some of them crash it. So glibc is restricted to `files_first` and `dns`,
+//! a static program, and some of them crash it. So glibc is restricted to `files` and `dns`,
 //! which are built in since 2.34. This file replaces the module `myhostname`, which resolves the
 //! machine's host name and `localhost`.
 //!
@@ -35,11 +35,12 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// Which sources `/etc/nsswitch.conf` lists before DNS: `files_first` (`/etc/hosts`) and
-/// `myhostname`.
+/// The sources that `/etc/nsswitch.conf` lists before DNS.
 #[derive(Debug, PartialEq, Eq)]
 struct HostLookupOrder {
+    /// True if `files`, which reads `/etc/hosts`, comes before DNS.
     files_first: bool,
+    /// True if `myhostname`, which resolves this machine's own names, comes before DNS.
     own_names_first: bool,
 }
 
@@ -64,6 +65,7 @@ pub fn use_built_in_services() {
     restrict();
 }
 
+/// Restricts glibc's lookups of hosts and users to its built-in services.
 #[allow(dead_code, reason = "only static builds call it")]
 fn restrict() {
     let hosts = if ORDER.files_first { c"files dns" } else { c"dns files" };
@@ -136,9 +138,8 @@ fn own_addresses(name: &str, host_name: &str) -> Vec<IpAddr> {
     if name.is_empty() || name.parse::<IpAddr>().is_ok() || !name.eq_ignore_ascii_case(host_name) {
         return Vec::new();
     }
-    Some(interface_addresses())
-        .filter(|addresses| !addresses.is_empty())
-        .unwrap_or(WITHOUT_NETWORK.into())
+    let addresses = interface_addresses();
+    if addresses.is_empty() { WITHOUT_NETWORK.into() } else { addresses }
 }
 
 /// Returns the addresses at which other machines could reach this one, IPv4 first.
@@ -153,7 +154,11 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
 
 /// Returns the address of an interface, if another machine could dial it without an IPv6 scope id.
 fn reachable(interface: InterfaceAddress) -> Option<IpAddr> {
-    let address = interface.address.filter(|_| interface.flags.contains(InterfaceFlags::IFF_UP))?;
+    if !interface.flags.contains(InterfaceFlags::IFF_UP) {
+        return None;
+    }
+
+    let address = interface.address?;
     let v4 = address.as_sockaddr_in().map(|addr| addr.ip().into());
     let v6 =
         address.as_sockaddr_in6().map(|addr| addr.ip()).filter(|ip| !ip.is_unicast_link_local());

@@ -1,5 +1,4 @@
-//! Accepts the client connections of all listeners, and hands each to the executor with the fewest
-//! connections.
+//! Accepts the client connections of all listeners, and hands each to the executor (a thread that serves connections) with the fewest connections.
 //!
 //! With one listener per executor, the kernel's hash would choose the executor. A few busy
 //! connections, such as those of Kubernetes' API servers, would then often share an executor while
@@ -112,6 +111,7 @@ impl ClientAcceptor {
         }
     }
 
+    /// Accepts the connections of one listener and hands each to an executor, until the task is cancelled.
     async fn accept_all(self: Rc<Self>, listener: StreamListener, services: ListenerServices) {
         let mut failure_log = FailureLogLimiter::new(LOG_INTERVAL);
         loop {
@@ -173,8 +173,10 @@ impl ClientAcceptor {
         open_count >= self.max_connections
     }
 
+    /// Returns the number of open connections of an executor: the clones of its counter, without the acceptor's own.
     fn connection_count(&self, executor: usize) -> usize {
-        Arc::strong_count(&self.executors[executor].1) - 1
+        let (_, counter) = &self.executors[executor];
+        Arc::strong_count(counter) - 1
     }
 }
 

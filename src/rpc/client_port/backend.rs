@@ -1,6 +1,8 @@
 //! Connects client connections to the service: passes the inputs of calls to the service, and
 //! routes its outputs back to the right connection.
 //!
+//! The service is the layer that executes API calls. An input is a request or a notice such as a cancellation; an output is a response or the end of the call. An executor is a thread that runs connections.
+//!
 //! ```text
 //!   connection ── ServiceBackend::send(CallId, CallInput) ──> service, on this executor or another one
 //!       ^                                                                 |
@@ -56,8 +58,7 @@ pub trait ServiceBackend: 'static {
             return;
         }
 
-        // The call is closed, but the service still expects an input: the first `Close` may have
-        // overtaken a call that was forwarded by way of a shard. So send another `Close`.
+        // The call is closed, but the service still expects an input. That happens if the call was forwarded by way of the executor that owns its key, and the first `Close` arrived before it. So send another `Close`, or the call would never end.
         //
         // Sending it can re-enter this function for thousands of similar outputs. Only the
         // outermost invocation sends, so that the recursion cannot overflow the stack.
@@ -105,6 +106,7 @@ struct OutputRoute {
 /// per call.
 pub(super) struct OutputInbox {
     waker: Waker,
+    /// Each output, with the number that identifies its call within the connection.
     outputs: RefCell<VecDeque<(u64, CallOutput)>>,
 }
 

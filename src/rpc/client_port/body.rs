@@ -8,6 +8,8 @@
 //! A client may ignore its window, so every buffered byte is also charged to a permit: that of an
 //! admitted message, that of a busy pipeline, or else one from the buffer budget. If the buffer
 //! budget is exhausted, the call is rejected.
+//!
+//! A budget is a memory limit that clients share, and a permit is the part of it that one holder has. A pipeline is a bidirectional stream whose messages each carry many calls. It is busy while it sends large messages, and may then send ahead: it gets extra window for its next messages. A tick is the connection's periodic check for slow clients.
 
 use std::net::IpAddr;
 use std::task::{Context, Poll, ready};
@@ -38,7 +40,7 @@ pub(super) struct BodyReader<S> {
     /// The number of received bytes whose flow-control window has not been returned to the client
     /// yet.
     withheld_bytes: usize,
-    /// The permit for the bytes that a busy pipeline may send in addition to its normal window.
+    /// The permit for the extra window that a pipeline (a stream that carries many calls) gets while it sends large messages.
     ahead_permit: Option<BudgetPermit>,
     /// The permit for the buffered bytes that `admission_permit` and `ahead_permit` do not cover.
     buffer_permit: Option<BudgetPermit>,
@@ -48,7 +50,7 @@ pub(super) struct BodyReader<S> {
     /// True if `admission_permit` belongs to a message that was already passed to the service, and
     /// not to one that is still arriving.
     is_admitted_message_delivered: bool,
-    /// True if flow-control window was returned to the client since the last tick.
+    /// True if flow-control window was returned to the client since the last periodic check for slow clients.
     has_progressed: bool,
     /// The permit from the request budget for a large message. It may still be waiting in the
     /// budget's queue.
@@ -73,11 +75,15 @@ pub(super) struct UploadStats {
 /// The memory budgets, limits and counters that the request bodies of one connection share.
 pub(super) struct RequestBudgets {
     pub(super) client: IpAddr,
+    /// The request budget, from which a large message acquires its size before it is read.
     pub(super) request_bytes: FairBudget,
+    /// The buffer budget, for received bytes that no other budget covers.
     pub(super) buffer_bytes: FairBudget,
+    /// The budget for the extra window of pipelines. See `pipeline_ahead_bytes`.
     window_bytes: FairBudget,
+    /// Counts the messages that were admitted outside the request budget. It has no limit.
     borrowed_bytes: FairBudget,
-    /// The number of bytes that a busy pipeline may send in addition to its normal window.
+    /// The extra flow-control window that a pipeline (a stream that carries many calls) gets while it sends large messages.
     pipeline_ahead_bytes: usize,
     pub(super) small_request_bytes: usize,
     pub(super) txn: TxnLimits,
@@ -180,10 +186,10 @@ impl<S: RequestBody> BodyReader<S> {
 
     /// Returns the part of the request budget that the last delivered batch of messages holds.
     pub(super) fn admitted_bytes(&self) -> usize {
-        self.admission_permit
-            .as_ref()
-            .filter(|_| self.is_admitted_message_delivered)
-            .map_or(0, BudgetPermit::amount)
+        match &self.admission_permit {
+            Some(permit) if self.is_admitted_message_delivered => permit.amount(),
+            _ => 0,
+        }
     }
 
     /// Releases the budget held for the last delivered batch of messages, once the caller is done
@@ -209,7 +215,7 @@ impl<S: RequestBody> BodyReader<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns the size up to which a message skips admission.
+    /// Returns the size up to which a message is read without waiting for the request budget.
     fn admission_threshold_bytes(&self, budgets: &RequestBudgets) -> usize {
         match self.method {
             Method::Pipeline => ClientLimits::SMALL_PIPELINE_BYTES,
@@ -240,9 +246,7 @@ impl<S: RequestBody> BodyReader<S> {
         !has_progressed && self.admission_permit.as_ref().is_some_and(BudgetPermit::blocks_others)
     }
 
-    /// Releases the permit for sending ahead if the pipeline has been idle since the last tick. The
-    /// client keeps the window that it was granted, and the next large message acquires the permit
-    /// again.
+    /// Releases the permit for a pipeline's extra window if the pipeline has been idle since the last periodic check. The client keeps the window that it was granted, and the next large message acquires the permit again.
     pub(super) fn release_idle_budget(&mut self) {
         if !self.has_progressed && self.withheld_bytes == 0 {
             self.ahead_permit = None;
@@ -253,7 +257,7 @@ impl<S: RequestBody> BodyReader<S> {
     /// admission.
     pub(super) fn add_to(&self, uploads: &mut UploadStats) {
         match &self.admission_permit {
-            Some(claim) if claim.is_waiting() => {
+            Some(queued_permit) if queued_permit.is_waiting() => {
                 if !self.has_ended {
                     uploads.blocked_request_count += 1;
                 }
@@ -269,9 +273,7 @@ impl<S: RequestBody> BodyReader<S> {
     /// Ends the wait of a message that waits for admission while its client still has bytes to
     /// send.
     ///
-    /// If the message fits in `borrowable_bytes`, admits it outside the request budget and
-    /// subtracts its size. Otherwise withdraws it from the queue and returns false, and the caller
-    /// must reject the call.
+    /// If the message fits in `borrowable_bytes`, admits it outside the request budget and subtracts its size. Otherwise withdraws it from the budget's queue and returns false, and the caller must reject the call. Returns true in all other cases, also if no message waits.
     pub(super) fn stop_waiting(
         &mut self,
         budgets: &RequestBudgets,

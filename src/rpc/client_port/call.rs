@@ -1,5 +1,7 @@
 //! The state of one open call in each of its stages: receiving the request, waiting for the
 //! service, and sending the response. `calls/mod.rs` moves calls between the stages.
+//!
+//! A call is one request with its responses, and the service is the layer that executes it.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -62,7 +64,7 @@ impl OpenCall {
     }
 }
 
-/// A call whose request is incomplete, or waits for admission.
+/// A call whose request is incomplete, or waits until the memory budget for large requests has room.
 pub(super) struct ReceivingCall<R: HttpResponder> {
     pub(super) call: OpenCall,
     pub(super) body: BodyReader<R::Body>,

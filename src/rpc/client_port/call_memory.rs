@@ -1,5 +1,7 @@
 //! Charges the memory of one connection's calls to its client's buffer budget. That covers open
 //! calls, and error responses that pile up because the client does not read.
+//!
+//! The buffer budget is a memory limit that all clients share, and a permit is the part of it that one holder has.
 
 use std::net::IpAddr;
 
@@ -13,21 +15,23 @@ const FAILURE_BYTES: usize = 4 << 10;
 
 /// The permits for the open calls and the unsent error responses of one connection.
 pub(super) struct CallMemory {
-    /// The permit for the peak number of open calls since the last tick. It shrinks only at a tick,
-    /// so most calls need not update the budget.
+    /// The permit for the peak number of open calls since the last [`CallMemory::shrink`]. That runs only every few seconds, so most calls need not update the budget.
     open_permit: BudgetPermit,
     unsent_permit: BudgetPermit,
+    /// True if an unsent error response did not fit in the budget.
     is_exhausted: bool,
 }
 
 impl CallMemory {
     pub(super) fn new(buffer_bytes: &FairBudget, client: IpAddr) -> CallMemory {
-        let [open_permit, unsent_permit] = [(); 2].map(|()| buffer_bytes.permit(client));
-        CallMemory { open_permit, unsent_permit, is_exhausted: false }
+        CallMemory {
+            open_permit: buffer_bytes.permit(client),
+            unsent_permit: buffer_bytes.permit(client),
+            is_exhausted: false,
+        }
     }
 
-    /// Reserves memory for one more call than `open_calls`. Returns false if the client's budget is
-    /// exhausted.
+    /// Reserves memory for one more call than `open_calls`. Returns false if the client's budget is exhausted. A lease renewal (`is_renewal`) may use a larger share of the budget.
     pub(super) fn try_reserve_call(&mut self, open_calls: usize, is_renewal: bool) -> bool {
         let bytes = (open_calls + 1) * CALL_BYTES;
         bytes <= self.open_permit.amount() || self.open_permit.resize_for(is_renewal, bytes)

@@ -1,5 +1,4 @@
-//! A waker that keeps a connection's task from rescheduling itself for work that its current time
-//! slice will do anyway.
+//! A waker that keeps a connection's task from rescheduling itself for work that its current time slice (one poll of the task) will do anyway.
 //!
 //! `h2` wakes the connection's task whenever something is queued, and that same task does all the
 //! queueing. So while the task is running, this waker only records a wake, and does not schedule

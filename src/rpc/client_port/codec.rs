@@ -1,5 +1,7 @@
 //! Dispatches the decoding of requests and the encoding of responses to the codec of a call: gRPC,
 //! JSON, or the raw values of `/kv/KEY`.
+//!
+//! Two parameters recur. `small_bytes` is the size up to which a message is read without waiting for the memory budget of large requests. `work_bytes` counts the bytes that the connection has decompressed or converted, so that it can yield to other connections when that is much.
 
 use std::collections::VecDeque;
 
@@ -175,7 +177,10 @@ impl ResponseEncoder {
                 let copied_bytes = PREFIX_BYTES + response.len_bytes() - response.shared_bytes();
                 let mut out = BytesMut::with_capacity(copied_bytes);
                 response.put_sharing(&mut out, put_prefix, chunks);
-                chunks.extend(Some(out.freeze()).filter(|rest| !rest.is_empty()));
+                let rest = out.freeze();
+                if !rest.is_empty() {
+                    chunks.push_back(rest);
+                }
             }
             ResponseEncoder::Json(encoder) => encoder.push(response),
             ResponseEncoder::Raw(encoder) => encoder.push(&response, chunks),
@@ -215,7 +220,7 @@ impl ResponseEncoder {
             ResponseEncoder::Json(encoder) => reply::head(
                 StatusCode::OK,
                 reply::JSON,
-                content_length.filter(|_| !encoder.is_stream),
+                if encoder.is_stream { None } else { content_length },
             ),
             ResponseEncoder::Raw(encoder) => encoder.head(content_length),
         }

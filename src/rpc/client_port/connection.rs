@@ -1,7 +1,6 @@
 //! Serves one client connection in a single task, however many calls it has.
 //!
-//! Each time the task is woken it runs one time slice, which makes several passes over these steps
-//! and ends with one send:
+//! Each time the task is woken it runs one time slice (one poll of the task), which makes several passes over these steps and ends with one send:
 //!
 //! ```text
 //!  write the responses that are ready --+
@@ -12,6 +11,8 @@
 //!
 //! Everything that arrives during a time slice, or while the store is busy, is handled together in
 //! the next time slice. So batches grow with the load, without a timer.
+//!
+//! A tick is the periodic check for slow and dead clients. A drain is the graceful shutdown, in which open calls may finish. An eviction closes the connection to make room for a new one at the connection limit.
 
 use std::io;
 use std::pin::Pin;
@@ -37,8 +38,7 @@ use crate::service::ClientLimits;
 /// The maximum number of passes of the connection's loop in one time slice, before the task yields
 /// to others.
 const MAX_PASSES: usize = 16;
-/// The number of passes that a time slice may make even if it has exceeded its [`QUANTUM`]. Two are
-/// needed, because the second pass writes what the first one has queued.
+/// The number of passes of the connection's loop that one poll of its task may make even if it has run for longer than [`QUANTUM`]. Two are needed, because the second pass writes what the first one has queued.
 const MIN_PASSES: usize = 2;
 
 /// The reason why a connection ended.
@@ -195,6 +195,7 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
         end
     }
 
+    /// Handles eviction, shutdown and timeouts, repeats the connection's loop until no work is left or the time is up, and then sends the queued bytes and sets the timer.
     fn run_time_slice(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionEnd>> {
         // Check for eviction before reading new calls, so that the GOAWAY shows the client that
         // those calls were not started and can be retried.

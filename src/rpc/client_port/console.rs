@@ -62,6 +62,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
 /// belong to the console.
 pub(super) fn respond(head: &Parts) -> Option<Response<Bytes>> {
     let is_read = matches!(head.method, Verb::GET | Verb::HEAD);
+    // `None` stands for a redirect to `/ui/`, whose page is the first entry of `FILES`.
     let file = match head.uri.path() {
         "/" if is_read => None,
         "/ui" => None,

@@ -45,8 +45,12 @@ impl CredentialReader {
         let Some(token) = metadata.token.or(metadata.authorization) else {
             // Ignore the certificate if the call comes through grpc-gateway. Otherwise all clients
             // of the gateway would have the identity of its certificate.
-            let name = self.common_name.clone().filter(|_| metadata.gateway_accept.is_none());
-            return name.map_or(CallerCredential::None, CallerCredential::CertificateName);
+            return match &self.common_name {
+                Some(name) if metadata.gateway_accept.is_none() => {
+                    CallerCredential::CertificateName(Arc::clone(name))
+                }
+                _ => CallerCredential::None,
+            };
         };
         self.token_credential(token)
     }
@@ -88,6 +92,7 @@ impl CredentialReader {
         Some(login)
     }
 
+    /// Parses a token, or reuses the previous result if the token is the same.
     fn token_credential(&mut self, token: &HeaderValue) -> CallerCredential {
         let text = token.as_bytes();
         if let Some((last, credential)) = &self.last_token

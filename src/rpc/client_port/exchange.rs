@@ -60,7 +60,7 @@ pub(super) trait HttpResponder: Sized {
 
     /// Sends the start of `chunk` as the client's window allows, and advances `chunk` by at least
     /// one byte when it returns `Ready`. The caller must call it again until `chunk` is empty.
-    /// HTTP/1 still sends the whole as one HTTP chunk.
+    /// HTTP/1 still sends all of `chunk` as one HTTP chunk.
     fn poll_send(
         &mut self,
         chunk: &mut Bytes,

@@ -1,5 +1,6 @@
-//! Serves the client connections of one executor: admits each new connection, detects its HTTP
-//! version, and drains all connections at shutdown.
+//! Serves the client connections of one executor (a thread that runs tasks): admits each new connection, detects its HTTP version, and drains all connections at shutdown.
+//!
+//! To admit a connection is to give it a slot under the connection limit, which may evict (close) another one. To drain is to let the open calls finish before closing. To linger is to keep a socket open briefly, so that the client can read the last bytes.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -41,9 +42,10 @@ const HANDSHAKE_LINGER: Duration = Duration::from_secs(1);
 /// The maximum time for which an ended HTTP/1 connection discards input. A client may finish
 /// sending a rejected request before it reads the response.
 const REQUEST_LINGER: Duration = Duration::from_secs(5);
-/// The TCP keepalive settings, as (idle time before the first probe, interval between probes). They
-/// detect a dead client machine without HTTP/2 pings.
-const TCP_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(5));
+/// The idle time before the first TCP keepalive probe. The probes detect a dead client machine without HTTP/2 pings.
+const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// The interval between TCP keepalive probes.
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The connections of one executor.
 struct ExecutorConnections<B> {
@@ -214,7 +216,7 @@ async fn serve_connection<B: ServiceBackend>(
 
     let remote = RemoteClient::new(addr, services, &stream, port.config.tls.as_deref());
     // Ignore errors: a Unix socket rejects TCP keepalive, and does not need it.
-    let _ = stream.socket().set_keepalive(TCP_KEEPALIVE.0, TCP_KEEPALIVE.1);
+    let _ = stream.socket().set_keepalive(TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL);
 
     if is_http1 {
         let stream = Rc::new(RefCell::new(stream));

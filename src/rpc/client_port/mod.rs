@@ -11,16 +11,14 @@
 //!    /     \
 //!  http1  http2    carry requests and responses                 exchange
 //!    \     /
-//!    calls         admission, deadlines, stalls, metrics        route, body, streaming, response_writer, pipeline
+//!    calls         admission, deadlines, stalls, metrics        route, body, streaming, response_writer, backend
 //!    /  |  \
 //!  grpc json raw   decode requests and encode responses         codec
 //! ```
 //!
-//! Every rule about security or overload is in `route`, `calls` or the modules that `calls` uses,
-//! so it holds for all codecs and both HTTP versions.
-//! [`ClientLimits`](crate::service::ClientLimits) has the figures, and `docs/gateway.md` describes
-//! the HTTP routes. Each connection checks for slow and dead clients periodically, by default every
-//! 5 s; that check is called a tick.
+//! The right column names the helper modules of each layer. An executor is a thread that runs tasks, and a time slice is one poll of a connection's task. Admission makes a large request wait until its memory budget has room. Each connection checks for slow and dead clients periodically, by default every 5 s; that check is called a tick.
+//!
+//! Every rule about security or overload is in `route`, `calls` or the modules that `calls` uses, so it holds for all codecs and both HTTP versions. [`ClientLimits`](crate::service::ClientLimits) has the figures, and `docs/gateway.md` describes the HTTP routes.
 //!
 //! Deliberately not implemented: compressed responses, WebSocket, CORS, and a separate task per
 //! call.

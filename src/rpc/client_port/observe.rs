@@ -20,7 +20,7 @@ pub trait CallObserver: 'static {
     /// Records that a call was accepted.
     fn call_began(&self, method: Method);
 
-    /// Records that the call that has just begun arrived inside a pipeline stream.
+    /// Records that the call that has just begun arrived inside a pipeline, a stream whose messages each carry many calls.
     fn call_pipelined(&self) {}
 
     /// Records that messages from the client arrived on a bidirectional stream.

@@ -1,5 +1,6 @@
-//! The configuration and state that the client connections of an executor share, and the
-//! description of each connection's client.
+//! The configuration and state that the client connections of an executor (a thread that runs tasks) share, and the description of each connection's client.
+//!
+//! A budget is a memory limit that clients share fairly. A large request is admitted once it has acquired its size from the request budget.
 
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
@@ -78,10 +79,9 @@ pub(super) struct PortState<B> {
     /// The budget for open calls, waiting requests and small unread responses. See
     /// [`ClientLimits::buffer_bytes`].
     pub(super) buffer_bytes: FairBudget,
-    /// The budget for the bytes that busy pipelines send ahead. See [`ClientLimits::window_bytes`].
+    /// The budget for the extra flow-control window of pipelines (streams that carry many calls) with large messages. See [`ClientLimits::window_bytes`].
     pub(super) window_bytes: FairBudget,
-    /// Counts the memory of requests that were admitted outside the request budget to resolve a
-    /// stall behind a proxy. This budget has no limit of its own.
+    /// Counts the memory of requests that were admitted although the request budget was full, because their waiting blocked a proxy's other calls. This budget has no limit of its own.
     pub(super) borrowed_bytes: FairBudget,
     /// The number of incomplete requests on this executor's HTTP/2 connections.
     pub(super) incomplete_requests: Cell<usize>,
@@ -134,7 +134,7 @@ impl RemoteClient {
             is_encrypted: stream.is_encrypted(),
             source: Arc::new(ClientIdentity {
                 addr,
-                certificate: name.map(|common_name| common_name.0),
+                certificate: name.map(|(common_name, _)| common_name),
                 agent: UserAgent::default(),
             }),
         }

@@ -13,7 +13,9 @@ pub(super) struct ReadyStreams {
     woken: Mutex<VecDeque<Arc<StreamWaker>>>,
 }
 
+/// The waker of one stream. It queues the stream at most once, however often it is woken.
 struct StreamWaker {
+    /// The number that identifies the stream's call within its connection.
     token: u64,
     is_queued: AtomicBool,
     streams: Weak<ReadyStreams>,

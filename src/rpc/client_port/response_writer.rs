@@ -26,7 +26,7 @@ pub(super) struct ResponseWriter<R> {
     pub(super) has_sent_head: bool,
     /// The encoded chunks that wait for the client's flow-control window. No chunk is empty.
     pub(super) pending_chunks: VecDeque<Bytes>,
-    /// The number of bytes sent since the last tick.
+    /// The number of bytes sent since the last call of [`ResponseWriter::tick`].
     pub(super) sent_bytes: usize,
     /// The time for which chunks have been pending without any byte being sent.
     unread_ms: u64,

@@ -45,10 +45,12 @@ pub(super) struct CallOptions {
     pub(super) codec: BodyCodec,
     /// The key and the preconditions of a `/kv/KEY` request. `Some` only with [`BodyCodec::Raw`].
     pub(super) key_call: Option<Rc<KeyCall>>,
+    /// True if the call arrived inside a pipeline, a stream whose messages each carry many calls.
     pub(super) is_pipelined: bool,
     pub(super) timeout: Option<Duration>,
     pub(super) requires_leader: bool,
     pub(super) credential: CallerCredential,
+    /// For a backup: the newest mökv store format that the client reads, or `None` for etcd's snapshot format.
     pub(super) backup_format: Option<StoreFormat>,
 }
 
@@ -132,6 +134,7 @@ pub(super) fn is_grpc(content_type: &HeaderValue) -> bool {
     }
 }
 
+/// Parses the method and the options of a gRPC call from its path and headers.
 fn grpc_options(
     head: &Parts,
     metadata: &GrpcMetadata<'_>,
@@ -193,7 +196,7 @@ fn route_http(
 ) -> RequestRoute {
     let Parts { method: verb, uri, headers, .. } = head;
     let services = remote.services;
-    let key = uri.path().strip_prefix(raw::PREFIX).filter(|_| services.gateway);
+    let key = if services.gateway { uri.path().strip_prefix(raw::PREFIX) } else { None };
     let is_browser = is_browser(headers) || key.is_some() && may_be_script(headers);
     let is_misdirected =
         is_browser && !remote.is_encrypted && !has_allowed_host(headers, &config.allowed_hosts);
@@ -237,7 +240,7 @@ fn route_http(
             Ok(None) => raw::method_not_allowed(),
             Err(error) => raw::failure(&error.status(ApiFamily::Native)),
         }
-    } else if let Some(path) = path.filter(|_| services.gateway) {
+    } else if services.gateway && let Some(path) = path {
         match parse_gateway_call(path, head, credentials) {
             Ok(options) => return RequestRoute::Call(options),
             Err((code, message)) => json::failure(code, &message),
@@ -267,6 +270,7 @@ fn has_unknown_coding(headers: &HeaderMap) -> bool {
     codings.map(<[u8]>::trim_ascii).filter(changes_body).count() > 1
 }
 
+/// Parses a call to the JSON gateway. `path` is the part after `/v3/` or `/v3beta/`.
 fn parse_gateway_call(
     path: &str,
     head: &Parts,
@@ -280,6 +284,7 @@ fn parse_gateway_call(
         .map_err(|error| (GrpcCode::InvalidArgument, error.to_string()))
 }
 
+/// Parses a call to `/kv/` followed by `path`. Returns `None` if the HTTP method is not supported.
 fn parse_key_call(
     path: &str,
     head: &Parts,
@@ -289,8 +294,7 @@ fn parse_key_call(
     let credential = credentials.read_http(&head.headers);
     let mut options = http_options(call.method(), &head.headers, credential)?;
 
-    // A wait must fail without a leader, because a member that is cut off from the cluster would
-    // miss every change.
+    // A request that waits for keys to change must fail without a leader, because a member that is cut off from the cluster would miss every change.
     options.requires_leader |= options.method == Method::WaitKeys;
     Ok(Some(CallOptions { codec: BodyCodec::Raw, key_call: Some(Rc::new(call)), ..options }))
 }

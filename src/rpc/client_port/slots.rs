@@ -1,5 +1,4 @@
-//! Limits the number of client connections of all executors together. At the limit, a new
-//! connection evicts another connection of the same executor, or is rejected.
+//! Limits the number of client connections of all executors (the threads that serve them) together. Each open connection holds one slot of that limit. At the limit, a new connection evicts another connection of the same executor, which must then close, or is rejected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -39,8 +38,7 @@ pub(super) struct ConnectionSlot {
     pub(super) usage: Cell<ConnectionUsage>,
     /// True if the connection must close, because a new connection has taken its slot.
     pub(super) is_evicted: Cell<bool>,
-    /// The waker of the connection's task. It bypasses the fair queue, so that an evicted
-    /// connection frees its file descriptor at once.
+    /// The waker of the connection's task. It bypasses the scheduler's queue, so that an evicted connection frees its file descriptor at once.
     pub(super) task: RefCell<Option<Waker>>,
 }
 
@@ -146,7 +144,7 @@ impl ConnectionSlots {
             .filter(|origin| self.connection_count(*origin) > self.connection_count(requester) + 1);
         let prefers_own = top_client.is_none() && self.connection_count(requester) > 0;
 
-        // Protected connections sort last, and are evicted only if they are idle.
+        // Rank by `(is_protected, usage)`, and evict the lowest. The connections of the top client, or of the requester if there is none, are never protected. Unfinished handshakes of other clients are protected only if `prefers_own`. A protected connection is evicted only if it is idle.
         let eviction_rank = |slot: &&Rc<ConnectionSlot>| {
             let usage = slot.usage.get();
             let top_client = top_client.unwrap_or(requester);

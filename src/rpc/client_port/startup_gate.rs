@@ -27,9 +27,10 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEADERS: u8 = 1;
 /// The maximum number of bytes that the gate peeks at. A client that sends more is served at once.
 const PEEK_BYTES: usize = 4 << 10;
-/// The initial and the maximum delay between two peeks at a held connection. Polling is needed
-/// because peeked bytes stay unread, so the kernel's readiness does not always signal new bytes.
-const PEEK_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(1));
+/// The initial delay between two peeks at a connection that waits for the server's start. Polling is needed because peeked bytes stay unread, so the kernel's readiness does not always signal new bytes.
+const MIN_PEEK_DELAY: Duration = Duration::from_millis(1);
+/// The limit up to which the delay between two peeks doubles.
+const MAX_PEEK_DELAY: Duration = Duration::from_secs(1);
 
 /// The extensions in every TLS ClientHello from rustls: `status_request`, `supported_groups`,
 /// `signature_algorithms`, ALPN, `extended_master_secret` and `supported_versions`.
@@ -73,13 +74,13 @@ impl StartupGate {
         let _kept = InheritableSocket::new(socket);
         let needs_response = async {
             let mut first_bytes = vec![0; PEEK_BYTES];
-            let mut backoff = PEEK_BACKOFF.0;
+            let mut backoff = MIN_PEEK_DELAY;
             while let Ok(len @ 1..PEEK_BYTES) = socket.peek(&mut first_bytes).await
                 && awaits_server_preface(&first_bytes[..len], scheme)
                 && !socket.is_closed_by_peer()
             {
                 AsyncTimer::new(backoff).await;
-                backoff = PEEK_BACKOFF.1.min(2 * backoff);
+                backoff = MAX_PEEK_DELAY.min(2 * backoff);
             }
         };
         or(self.released.cancelled(), needs_response).await;
@@ -163,7 +164,8 @@ fn extensions(record: &[u8]) -> Option<Vec<u16>> {
     let mut kinds = Vec::new();
     while let Some((kind, rest)) = list.split_first_chunk() {
         kinds.push(u16::from_be_bytes(*kind));
-        list = split_vector::<2>(rest)?.1;
+        let (_extension_data, rest) = split_vector::<2>(rest)?;
+        list = rest;
     }
     Some(kinds)
 }

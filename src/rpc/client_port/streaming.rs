@@ -1,9 +1,7 @@
 //! Drives a response that cannot be sent at once: a stream, a large message, or a response to a
 //! slow client.
 //!
-//! The service gets credit for the next response only after the previous one has fit into the
-//! client's flow-control window. So the server holds only one response for a slow client, and the
-//! handler that produces them waits.
+//! The service (the layer that executes calls) produces the next response only when it gets [`CallInput::Credit`]. That is sent only after the previous response has fit into the client's flow-control window. So the server holds only one response for a slow client, and the handler that produces them waits.
 
 use std::task::{Context, Poll, ready};
 
@@ -84,10 +82,14 @@ impl<R: HttpResponder> StreamingResponse<R> {
 
         match std::mem::replace(&mut self.next_step, NextStep::Wait) {
             NextStep::Wait => {
-                let requests = self.requests.as_mut().filter(|_| self.service_wants_messages);
-                requests
-                    .and_then(|reader| reader.deferred_failure.take())
-                    .map_or(Poll::Pending, |abort| Poll::Ready(Err(abort)))
+                if self.service_wants_messages
+                    && let Some(reader) = &mut self.requests
+                    && let Some(abort) = reader.deferred_failure.take()
+                {
+                    Poll::Ready(Err(abort))
+                } else {
+                    Poll::Pending
+                }
             }
             NextStep::Finish => Poll::Ready(Ok(None)),
             NextStep::Credit => Poll::Ready(Ok(Some(CallInput::Credit))),

@@ -1,4 +1,6 @@
-//! Accepts connections from peers, up to a limit, and serves each according to its hello.
+//! Accepts connections from peers, up to a limit, and serves each according to its hello, the first frame, which names the dialer and the connection's purpose.
+//!
+//! A link carries Raft messages in one direction. A push-pull is gossip's full exchange of state. A tunnel carries gossip packets over TCP. A dialer is fenced if a forced recovery has replaced its cluster with this one: the rejection tells it so.
 //!
 //! ```text
 //!   accepted --> [handshake] --hello--> [link]       messages, until it breaks
@@ -43,7 +45,7 @@ use crate::types::{NodeId, PredecessorLog, StoreFormat};
 /// connections and send their hello immediately.
 pub const MAX_HANDSHAKES: usize = 64;
 
-/// The most incoming links. Any more are rejected.
+/// The most incoming links (connections that carry Raft messages). Any more are rejected.
 pub const MAX_INBOUND_LINKS: usize = 128;
 
 /// The most concurrent incoming push-pulls (full exchanges of gossip state). Any more are rejected.
@@ -72,9 +74,12 @@ struct InboundConnection {
     role: InboundRole,
 }
 
+/// The current use of an incoming connection. Each kind has its own limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InboundRole {
+    /// The connection's hello has not been accepted yet.
     Handshake,
+    /// The connection carries this peer's Raft messages, as its normal link or its link for urgent messages.
     Link(NodeId, ConnectionPurpose),
     PushPull,
     Tunnel,
@@ -208,10 +213,12 @@ impl PeerAcceptor {
             None => true,
         };
 
-        // The dialer may belong to the cluster that this one has replaced by a forced recovery. It
-        // is then fenced.
-        let foreign =
-            hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
+        // The dialer may belong to the cluster that this one has replaced by a forced recovery. The server then returns a `predecessor`, and the dialer is rejected as `Fenced`, which tells it that its cluster is obsolete.
+        let foreign = if is_peer {
+            hello.foreign_dial(self.local.cluster.get(), connection.host())
+        } else {
+            None
+        };
         let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
 
         if is_peer && hello.purpose.is_too_old(hello.latest_format) {
@@ -266,6 +273,7 @@ impl PeerAcceptor {
     /// acceptable, or that role is at its limit.
     fn assign_role(&self, id: ConnectionId, hello: &PeerHello) -> Result<(), HandshakeRejection> {
         let checked = hello.validate(self.local.node, self.local.cluster.get());
+        // This server has no cluster yet, but a member has dialed it by its id. That shows that the member's cluster has added this server.
         if let (Err(HandshakeRejection::NotMember), Some(cluster), Some(_)) =
             (checked, hello.cluster, hello.to)
         {
@@ -324,6 +332,7 @@ impl PeerAcceptor {
         connection.write_all(frame::build(|out| response.encode(out))).await
     }
 
+    /// Reports a new incoming link to the server, and passes on its messages until it breaks. `latest` is the newest store format that the peer supports.
     async fn serve_link(
         &self,
         from: NodeId,

@@ -124,6 +124,7 @@ impl PeerConnection {
         self.remote.map_or_else(|| self.remote(), |addr| addr.ip().to_canonical().to_string())
     }
 
+    /// Returns the address under which the other end counts towards limits per address.
     pub(super) fn origin(&self) -> IpAddr {
         origin_of(self.remote)
     }

@@ -98,6 +98,7 @@ fn choose_source_socket(sockets: &[Rc<UdpSocket>], to: SocketAddr) -> Option<&Rc
 /// The queue of outgoing packets.
 #[derive(Debug, Default)]
 pub(super) struct PacketQueue {
+    /// Each packet, with the addresses of its receiver. It is sent to the first reachable one.
     packets: RefCell<VecDeque<(Vec<StreamAddress>, Bytes)>>,
     /// Raised when a packet is queued or the queue is closed.
     filled: WakeSignal,
@@ -137,6 +138,7 @@ impl PacketQueue {
         }
     }
 
+    /// Sends packets until the queue is empty: encrypted if there is a gossip key, and in plaintext if that is allowed.
     async fn drain_to(&self, local: &LocalNode, sockets: &PacketSockets) {
         loop {
             let packet = self.packets.borrow_mut().pop_front();

@@ -1,4 +1,6 @@
 //! Dials a peer: resolves its name, connects, and performs the handshake.
+//!
+//! In the handshake, this server sends a hello, which names it and the connection's purpose, and the peer accepts or rejects it. The rejection `Fenced` means that a forced recovery has replaced this server's cluster with the peer's.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -29,6 +31,7 @@ pub(super) async fn dial_peer(
     dial_with_hello(local, target, &hello(local, purpose, to)).await
 }
 
+/// Returns the first frame that this server sends on a connection for `purpose` to the server `to`.
 pub(super) fn hello(
     local: &LocalNode,
     purpose: ConnectionPurpose,
@@ -93,6 +96,7 @@ async fn dial_address(
     }
 }
 
+/// Connects to `addr`, performs the handshake, and converts a rejection to an error. `tls` holds the TLS settings and the dialed host name, or is `None` for plaintext.
 async fn connect(
     addr: &StreamAddress,
     hello: &PeerHello,
@@ -126,9 +130,7 @@ async fn connect(
         (Some(HandshakeRejection::Certificate), Some((tls, _))) => {
             Err(PeerConnectionError::Untrusted(tls.peer_rule().requirement()))
         }
-        // Check the other end's certificate before acting on its response. Being fenced or told of
-        // another cluster can stop this server or make it leave its cluster, and only a member may
-        // cause that.
+        // Check the other end's certificate before acting on its response. The rejections `Fenced` and `Cluster` can stop this server or make it leave its cluster, and only a member may cause that.
         (
             None | Some(HandshakeRejection::Fenced | HandshakeRejection::Cluster),
             Some((tls, host)),

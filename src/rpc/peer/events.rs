@@ -1,4 +1,6 @@
-//! The interface through which the transport reports to the server.
+//! The interface through which the transport between servers reports to the server.
+//!
+//! A link is a TCP connection that carries Raft messages in one direction. A packet is a gossip datagram, and a push-pull is gossip's full exchange of state. A forced recovery creates a new cluster from the data of one member. To fence a member of the old cluster is to reject its dial with the notice that its cluster has been replaced.
 
 use std::time::Duration;
 
@@ -22,14 +24,14 @@ pub trait PeerEvents: 'static {
     /// Called when a dial to `peer` was refused, which means that no process listens at its
     /// address.
     fn dial_refused(&self, _peer: NodeId) {}
-    /// Called when a dial to `peer` has failed for a reason other than a refused connection or
-    /// fencing.
+    /// Called when a dial to `peer` has failed, unless [`dial_refused`](PeerEvents::dial_refused) or [`fenced`](PeerEvents::fenced) reports that failure.
     fn dial_failed(&self, _peer: NodeId) {}
     /// Called when the server at the address of `peer` belongs to a new cluster, which a forced
     /// recovery has created from the data of `peer`. This server's cluster has been replaced.
     fn fenced(&self, _peer: NodeId, _successor: SuccessorCluster) {}
-    /// Called when a member of another cluster dials this server. To fence the dialer, returns the
-    /// member from whose data a forced recovery has created this server's cluster.
+    /// Called when a member of another cluster dials this server.
+    ///
+    /// If a forced recovery has replaced the dialer's cluster with this server's, returns the member from whose data it did so. The dialer is then told that its cluster is obsolete. Returns `None` otherwise.
     fn foreign_dial(&self, _dial: ForeignDial) -> Option<PredecessorLog> {
         None
     }
@@ -47,8 +49,7 @@ pub trait PeerEvents: 'static {
     /// Handles a packet of up to [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES). The
     /// sender's address is not verified.
     fn packet(&self, _from: &str, _bytes: &[u8]) {}
-    /// Returns the reply to a push-pull, of up to
-    /// [`MAX_PUSH_PULL_BYTES`](crate::rpc::peer::MAX_PUSH_PULL_BYTES), or `None` to decline.
+    /// Returns the reply to a push-pull (gossip's full exchange of state), of up to [`MAX_PUSH_PULL_BYTES`](crate::rpc::peer::MAX_PUSH_PULL_BYTES), or `None` to decline.
     fn push_pull_request(&self, from: &str, body: Bytes) -> Option<Bytes>;
     /// Handles the result of a push-pull: the reply or the cause of the
     /// failure.

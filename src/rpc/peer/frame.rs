@@ -8,7 +8,7 @@
 //!     u32      u32     length bytes
 //! ```
 //!
-//! `crc32` covers the body. An empty body is a keepalive on a link. The reader checks the length
+//! `crc32` covers the body. An empty body is a keepalive. The reader checks the length
 //! against the current limit before it allocates memory. An invalid frame ends the connection,
 //! because no later byte can be trusted.
 
@@ -195,6 +195,7 @@ impl PeerFrameReader {
         needed.saturating_sub(self.filled)
     }
 
+    /// Returns the body's length and checksum from the next header, or `None` if the header is incomplete.
     fn header(&self) -> Option<(usize, u32)> {
         let header = self.buffer[..self.filled].first_chunk::<HEADER_BYTES>()?;
         let [l0, l1, l2, l3, c0, c1, c2, c3] = *header;

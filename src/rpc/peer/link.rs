@@ -1,4 +1,4 @@
-//! An outgoing link: dials a peer until the link is removed, and writes the messages for it.
+//! An outgoing link: the TCP connection that carries this server's Raft messages to one peer. It is redialed until the link is removed. A busy link gets a second one beside it, for urgent messages such as heartbeats.
 //!
 //! ```text
 //!            +------------ after the backoff, or earlier on request ---------+
@@ -111,8 +111,7 @@ impl PeerLink {
         let mut failures = FailureLogLimiter::default();
         loop {
             let Some(target) = self.target() else { return };
-            // `ended` is `None` if the peer's address has changed, in which case the next dial
-            // needs no backoff.
+            // `ended` is `Some` if the dial or the connection has failed. It is `None` if the peer's address has changed or the link was removed, and no backoff is needed then.
             let ended = match self.until_retargeted(self.dial(&target)).await {
                 None => None,
                 Some(Err(_)) if self.purpose == ConnectionPurpose::UrgentLink => Some(()),
@@ -208,6 +207,7 @@ impl PeerLink {
         or(self.send_buffer.write_to(connection), read).await
     }
 
+    /// Waits for `pause`, or until a reconnect is requested or the peer's address changes.
     async fn pause(&self, pause: Duration) {
         // Discard an earlier request to reconnect, so that only a new one shortens this pause.
         self.reconnect_requested.lower();

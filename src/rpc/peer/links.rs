@@ -1,4 +1,4 @@
-//! The table of outgoing links, one per peer.
+//! The table of outgoing links, one per peer. A link is a TCP connection that carries Raft messages to that peer, and is redialed when it breaks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::local::{LocalNode, spawn_later};
 use crate::runtime::TaskHandle;
 use crate::types::{Entry, NodeId};
 
-/// All outgoing links of this server.
+/// The outgoing links of one purpose. A server has one table for its normal links, and one for the additional links that carry urgent messages.
 pub(super) struct PeerLinkTable {
     local: Rc<LocalNode>,
     purpose: ConnectionPurpose,

@@ -1,4 +1,4 @@
-//! The state that all parts of the transport share.
+//! The state that all parts of the transport between servers share.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -81,14 +81,14 @@ pub(super) async fn serve(
     served.await.unwrap_or(Err(PeerConnectionError::TimedOut(timeout)))
 }
 
+/// Dials `to`, sends `request`, and waits for the reply.
 async fn exchange(
     local: &LocalNode,
     to: &str,
     request: &[u8],
 ) -> Result<Bytes, PeerConnectionError> {
     let mut hello = hello(local, ConnectionPurpose::PushPull, None);
-    // Servers of any two clusters may exchange a `DiscoveryRequest`, so omit the cluster id, for
-    // which the acceptor could reject the hello.
+    // A `DiscoveryRequest` asks for a server's state, and may go to a server of any cluster. So omit the cluster id, or a server of another cluster would reject the handshake.
     if DiscoveryRequest::is_encoded_in(request) {
         hello.cluster = None;
     }

@@ -41,9 +41,9 @@ struct CachedName {
 }
 
 impl PeerResolver {
-    /// Creates an empty cache. With `prefers_ipv4`, a name's IPv6 addresses come last, unless a
-    /// dial has succeeded only over IPv6. UDP packets get no error, so a firewall that admits only
-    /// IPv4 would drop them silently forever.
+    /// Creates an empty cache. With `prefers_ipv4`, a name's IPv6 addresses come last, unless a dial has succeeded only over IPv6.
+    ///
+    /// The order matters for UDP, where the sender learns of no loss. If packets went to an IPv6 address behind a firewall that admits only IPv4, they would be dropped forever.
     pub(super) fn new(prefers_ipv4: bool) -> PeerResolver {
         PeerResolver { names: RefCell::default(), prefers_ipv4 }
     }
@@ -118,12 +118,15 @@ impl CachedName {
             let result = lookup::on_a_thread(move || target.to_socket_addrs()).await;
             let result = result.unwrap_or_else(|| Err(io::Error::other("no thread for a lookup")));
             name.record(result.map(Iterator::collect));
-            name.lookup.take().inspect(CancellationToken::cancel);
+            if let Some(finished) = name.lookup.take() {
+                finished.cancel();
+            }
         })
         .detach();
         finished
     }
 
+    /// Stores the result of a lookup. A failed or empty result keeps the previous addresses. The address that came first stays first, if the name still has it.
     fn record(&self, result: io::Result<Vec<SocketAddr>>) {
         self.error.replace(result.as_ref().err().map(ToString::to_string));
         if let Some(mut resolved) = result.ok().filter(|resolved| !resolved.is_empty()) {
@@ -144,7 +147,10 @@ fn literal(target: &str) -> Option<StreamAddress> {
 
 /// Returns the host of a target, without the brackets of an IPv6 address. A Unix socket has none.
 pub(super) fn host_of(target: &str) -> Option<&str> {
-    let (host, _) = target.rsplit_once(':').filter(|_| !target.starts_with("unix://"))?;
+    if target.starts_with("unix://") {
+        return None;
+    }
+    let (host, _) = target.rsplit_once(':')?;
     Some(host.trim_matches(['[', ']']))
 }
 

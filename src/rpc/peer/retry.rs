@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use crate::prng::Prng;
 use crate::rpc::failure_log::FailureLogLimiter;
 
-/// The first pause, before jitter. It is tiny because a dying process may close its links just
-/// before its port, and the next dial should promptly find the port closed.
+/// The first pause, before jitter. It is tiny because a dying process may close its connections just before its port. The next dial should promptly find the port closed, since that is how this server learns of the peer's death without a timeout.
 const MIN_PAUSE_MS: u64 = 1;
 
 /// The longest pause, before jitter.

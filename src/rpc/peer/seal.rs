@@ -8,14 +8,9 @@
 //!  random   \------------ encrypted -------------/
 //! ```
 //!
-//! The time is the sender's clock in µs, and strictly increases within a series. A receiver drops a
-//! packet that is not newer than the last one of its series, or that is more than five minutes from
-//! its own clock. So an attacker can replay a recorded packet only for five minutes, and only to a
-//! server that has received no later one. Even then, gossip ignores its outdated updates.
+//! A series is a run of packets from one sender, identified by a random number. The time is the sender's clock in µs, and strictly increases within a series. A receiver drops a packet that is not newer than the last one of its series, or that is more than five minutes from its own clock. So an attacker can replay a recorded packet only for five minutes, and only to a server that has received no later one. Even then, gossip ignores its outdated updates.
 //!
-//! A series is identified by a random number. A sender begins a new series when it starts, and when
-//! its clock is set back. Receivers remember where the old series ended, so its packets stay
-//! invalid when the clocks reach their time again.
+//! A sender begins a new series when it starts, and when its clock is set back. Receivers remember where the old series ended, so its packets stay invalid when the clocks reach their time again.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -36,8 +31,7 @@ const MAX_SKEW_US: u64 = 300_000_000;
 /// If this server's clock is set back by more than this many µs, it begins a new series of
 /// timestamps.
 const MAX_LEAD_US: u64 = 1_000_000;
-/// The most series that a receiver remembers. At this limit, it forgets the one with the oldest
-/// last timestamp.
+/// The most series (runs of increasing timestamps, usually one per start of a sender) that a receiver remembers. At this limit, it forgets the one with the oldest last timestamp.
 const MAX_SERIES: usize = 4096;
 
 /// The replay protection of gossip: the last timestamps of sent and received packets. They are
@@ -115,6 +109,7 @@ impl PacketReplayGuard {
         next
     }
 
+    /// Records a received timestamp. Fails if it is too far from `now_us`, or not newer than the last one of its series.
     fn check(&self, series: u64, timestamp: u64, now_us: u64) -> Result<(), OpenError> {
         let skew_us = timestamp.abs_diff(now_us);
         if skew_us > MAX_SKEW_US {

@@ -1,12 +1,11 @@
-//! The bounded send buffer of a link: a queue of byte slices, called parts, that are written with
-//! vectored I/O.
+//! The bounded send buffer of a link (the connection that carries Raft messages to one peer): a queue of byte slices, called parts, that are written with vectored I/O.
 //!
 //! ```text
-//!  send() --> [ queued ] --split off--> [ part | part | part ] --one vectored write--> socket
-//!     `--- the record of a large entry ------------^
+//!  push() --> [ queued ] --split off--> [ part | part | part ] --one vectored write--> socket
+//!     `--- the bytes of a large log entry ---------^
 //! ```
 //!
-//! `send` only appends. So all messages that are sent before the task yields leave in one write,
+//! `push` only appends. So all messages that are sent before the task yields leave in one write,
 //! and `queued` keeps growing while a write waits for the socket. A large log entry is not copied:
 //! its part shares the entry's memory. It still counts against the limit, because the log may drop
 //! the entry in the meantime, and this buffer then keeps it alive.
@@ -190,6 +189,7 @@ impl SendBufferState {
         self.parts_bytes + self.queued.len()
     }
 
+    /// Appends the encoded bytes of a log entry: as a copy if they are few, and otherwise as a part that shares their memory.
     fn push_record(&mut self, record: &Bytes) {
         if record.len() < MIN_ZERO_COPY_BYTES {
             return self.queued.put_slice(record);

@@ -1,5 +1,7 @@
 //! The interface of the peer transport: starts and stops it, and queues the server's outgoing
 //! messages and packets.
+//!
+//! A message belongs to Raft, and travels on a link: a TCP connection to one peer that is redialed when it breaks. A packet belongs to gossip, and travels over UDP, or else through a tunnel, a TCP connection that replaces UDP. A push-pull is gossip's full exchange of state, on a short TCP connection.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -246,8 +248,7 @@ impl PeerTransport {
         let local = Rc::clone(&self.local);
         let packets = Rc::clone(&self.packets);
         spawn_later(async move {
-            // A failed lookup is not logged here, because links and push-pulls to the same name log
-            // it.
+            // A failed lookup is not logged here, because the TCP connections to the same name log it.
             if let Ok(addrs) = local.resolver.resolve(&to).await {
                 packets.push(addrs, bytes);
             }

@@ -6,8 +6,9 @@
 //!   acceptor            <--response--                  <--keepalives--
 //! ```
 //!
-//! The first packet for an address opens a tunnel to it. Like UDP, a tunnel may lose packets: those
-//! that are queued when it breaks, and those that exceed its queue limit.
+//! A tunnel is one TCP connection that carries packets in one direction, each in its own frame. The hello and its response are the handshake of every peer connection. An empty frame is a keepalive.
+//!
+//! The first packet for an address opens a tunnel to it. Like UDP, a tunnel may lose packets: those that are queued when it breaks, and those that exceed its queue limit.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,35 +26,46 @@ use super::hello::ConnectionPurpose;
 use super::local::{LocalNode, spawn_later};
 use crate::runtime::wait::WakeSignal;
 
-/// The most tunnels in each direction.
+/// The most outgoing tunnels, and also the most incoming ones.
 pub(super) const MAX_TUNNELS: usize = 128;
 /// The most bytes that wait for one tunnel.
 const MAX_QUEUED_BYTES: usize = 64 << 10;
 /// The time without a packet after which a tunnel is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// The outgoing tunnels.
+/// The outgoing tunnels: one TCP connection to each address that this server sends gossip packets to.
 pub(super) struct GossipTunnels {
     local: Rc<LocalNode>,
     /// This server's advertised address. It is the first frame of each tunnel, so that the receiver
     /// can reply.
     sender: String,
+    /// The tunnels that are connecting or connected, by their destination address.
     open: RefCell<BTreeMap<String, Rc<GossipTunnel>>>,
     /// Raised whenever a tunnel has ended.
     ended: WakeSignal,
+    /// True once the shutdown has begun. No new tunnel opens then, and each ends when its queue is empty.
     is_closing: Cell<bool>,
 }
 
+/// The send queue of one outgoing tunnel.
 struct GossipTunnel {
+    /// The encoded frames that wait to be written.
     frames: RefCell<BytesMut>,
+    /// Wakes the task that writes `frames`. It is raised by each packet and keepalive, and at shutdown.
     filled: WakeSignal,
+    /// The time of the last packet, from which [`IDLE_TIMEOUT`] counts. Keepalives do not update it.
     last_packet: Cell<Instant>,
 }
 
 impl GossipTunnels {
     pub(super) fn new(local: Rc<LocalNode>, sender: String) -> Rc<GossipTunnels> {
-        let (open, ended, is_closing) = Default::default();
-        Rc::new(GossipTunnels { local, sender, open, ended, is_closing })
+        Rc::new(GossipTunnels {
+            local,
+            sender,
+            open: RefCell::default(),
+            ended: WakeSignal::default(),
+            is_closing: Cell::new(false),
+        })
     }
 
     /// Queues a packet, or drops it if a limit is reached.
@@ -67,27 +79,32 @@ impl GossipTunnels {
     /// Sends the queued packets, and waits until all tunnels have ended.
     pub(super) async fn close(&self) {
         self.is_closing.set(true);
-        self.open.borrow().values().for_each(|tunnel| tunnel.filled.raise());
+        for tunnel in self.open.borrow().values() {
+            tunnel.filled.raise();
+        }
+
         while !self.open.borrow().is_empty() {
             self.ended.wait().await;
         }
     }
 
+    /// Registers a tunnel to `to`, and spawns the task that connects and runs it. The tunnel can queue packets at once. Returns `None` during the shutdown, or if [`MAX_TUNNELS`] are open.
     fn dial(self: &Rc<Self>, to: String) -> Option<Rc<GossipTunnel>> {
         if self.is_closing.get() || self.open.borrow().len() >= MAX_TUNNELS {
             return None;
         }
 
-        let (frames, filled) = Default::default();
-        let tunnel =
-            Rc::new(GossipTunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
+        let tunnel = Rc::new(GossipTunnel {
+            frames: RefCell::default(),
+            filled: WakeSignal::default(),
+            last_packet: Cell::new(Instant::now()),
+        });
         self.open.borrow_mut().insert(to.clone(), Rc::clone(&tunnel));
 
         let tunnels = Rc::clone(self);
         let served = Rc::clone(&tunnel);
         spawn_later(async move {
-            // Log at debug level only, because links and push-pulls to this address warn about the
-            // same causes.
+            // Log at debug level only, because the Raft connection and gossip's state exchanges with this address already warn about the same causes.
             if let Err(cause) = tunnels.run(&to, &served).await {
                 tracing::debug!(%to, %cause, "a tunnel for gossip ended");
             }
@@ -98,6 +115,9 @@ impl GossipTunnels {
         Some(tunnel)
     }
 
+    /// Connects to `to`, sends this server's address, and then writes the frames that are queued in `tunnel` until the tunnel ends.
+    ///
+    /// Returns `Ok` once the queue is empty and either the server shuts down or no packet was queued for [`IDLE_TIMEOUT`]. Fails if the dial fails, the connection breaks, or the peer falls silent or sends anything but keepalives.
     async fn run(&self, to: &str, tunnel: &GossipTunnel) -> Result<(), PeerConnectionError> {
         let connection = dial_peer(&self.local, to, ConnectionPurpose::Tunnel, None).await?;
         connection.write_all(frame::build(|out| out.put_slice(self.sender.as_bytes()))).await?;
@@ -116,11 +136,13 @@ impl GossipTunnels {
             }
         };
 
+        // The peer may send only keepalives, which are empty frames.
         let read = async {
             while connection.next_frame().await?.is_empty() {}
             Err(PeerConnectionError::UnexpectedMessage)
         };
 
+        // Queue keepalives like packets, so that none lands in the middle of a frame. Each also wakes `write`, which then checks the idle timeout.
         let keep_alive = || {
             tunnel.push(&[]);
             Ok(())
@@ -134,7 +156,7 @@ impl GossipTunnels {
 }
 
 impl GossipTunnel {
-    /// Queues a frame. An empty one is a keepalive.
+    /// Queues a packet as a frame, or drops it if the queue is full. An empty `body` queues a keepalive, which is needed only if nothing else is queued.
     fn push(&self, body: &[u8]) {
         let mut frames = self.frames.borrow_mut();
         if body.is_empty() && frames.is_empty() {
@@ -154,6 +176,7 @@ pub(super) async fn serve(
 ) -> Result<(), PeerConnectionError> {
     connection.set_frame_limit(MAX_PACKET_BYTES);
     let read = async {
+        // The first frame is the sender's address, to which gossip sends its replies.
         let sender = connection.next_frame().await?;
         let sender = str::from_utf8(&sender).ok().filter(|addr| !addr.contains(char::is_control));
         let sender = sender.ok_or(PeerConnectionError::UnexpectedMessage)?;

@@ -46,7 +46,8 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
             CertificateSubject { common_name: "mokv dev".to_owned(), hosts, is_member: true };
         ca.create(CA_DAYS).map_err(io::Error::other)?;
         ca.issue(dir, &subject, CERTIFICATE_DAYS).map_err(io::Error::other)?;
-    } else if let Ok((subject, true)) = subject_in(dir)
+    } else if let Ok((subject, expires_soon)) = subject_in(dir)
+        && expires_soon
         && dir.join(CA_KEY).exists()
     {
         ca.reissue(dir, &subject, CERTIFICATE_DAYS).map_err(io::Error::other)?;
@@ -60,16 +61,14 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
 /// Creates the self-signed certificate and key for etcd's `--auto-tls`, unless they exist. Returns
 /// the configuration with the files to use.
 ///
-/// Scripts read these files both at etcd's paths and at the paths of `preferred_pair`, so the pair
-/// is copied from either place to the other. Files that etcd has left behind are not replaced. But
-/// their key is on the curve P-521, which makes each handshake slow and which some clients lack, so
-/// the server then generates and uses a separate pair.
+/// The certificate and key have two places: etcd's paths (`tls.cert` and `tls.key`), and `tls.preferred_pair`. Scripts read both places, so the files are copied from either one to the other. Files that etcd has left behind are not replaced. But their key is on the curve P-521, which makes each handshake slow and which some clients lack, so the server then generates and uses a separate pair at `preferred_pair`.
 ///
 /// # Errors
 /// When a file cannot be written.
 pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
     let Some(years) = tls.self_signed_years else { return Ok(tls.clone()) };
     let etcd_pair = [tls.cert.path.clone(), tls.key.path.clone()];
+    // Each pair is `[certificate, key]`. The marker file shows that a pair is a copy of etcd's.
     let copy_marker = |pair: &[PathBuf; 2]| pair[0].with_extension("is-copy");
 
     match (exists(&etcd_pair), &tls.preferred_pair) {

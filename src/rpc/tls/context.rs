@@ -49,6 +49,7 @@ pub struct TlsContext {
 /// The contents of the TLS files, and the configurations that are built from them. A reload
 /// replaces it as a whole.
 struct TlsMaterial {
+    /// The contents of the files, in the order in which `read` returns them. A reload compares them to detect a change.
     files: [Vec<u8>; 7],
     chain: Vec<CertificateDer<'static>>,
     dial_chain: Vec<CertificateDer<'static>>,
@@ -75,7 +76,9 @@ impl TlsContext {
 
     /// Replaces the members' addresses, against which wildcard certificates of peers are matched.
     pub(crate) fn set_members(&self, addrs: impl IntoIterator<Item = String>) {
-        let hosts = addrs.into_iter().filter_map(|addr| Some(host_and_port(&addr)?.0.to_owned()));
+        let hosts = addrs
+            .into_iter()
+            .filter_map(|addr| host_and_port(&addr).map(|(host, _)| host.to_owned()));
         *self.member_hosts.lock().expect("no code panics while it holds this lock") =
             hosts.collect();
     }
@@ -251,6 +254,7 @@ impl fmt::Debug for TlsContext {
 }
 
 impl TlsMaterial {
+    /// Parses the contents of the TLS files, checks that they belong together, and builds the rustls configurations for accepting and for dialing.
     fn new(
         config: &TlsConfig,
         protocols: &[&[u8]],
@@ -334,6 +338,7 @@ impl TlsMaterial {
     }
 }
 
+/// Explains why peers would reject this server's certificate in `file`.
 fn rejection_message(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> String {
     let mut problem = format!("peers would refuse it: {}", pem::explain(&error));
     if let Error::InvalidCertificate(
@@ -373,6 +378,7 @@ fn read_crl(path: &Path) -> io::Result<Vec<u8>> {
     if x509_parser::parse_x509_crl(&bytes).is_ok() { Ok(bytes) } else { pem::read(path) }
 }
 
+/// Parses a certificate chain and its private key, and checks that they match. Each argument is a file with its contents.
 fn identity(
     (cert_file, cert): (&NamedFile, &[u8]),
     (key_file, key): (&NamedFile, &[u8]),

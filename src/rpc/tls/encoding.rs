@@ -36,13 +36,16 @@ enum DerShape {
     Each(u8),
 }
 
+// In the shapes below, the tags 0x80, 0x81, 0xa0 and 0xa1 are the context-specific fields [0] and [1] of the ASN.1 definitions.
 const ANY: DerShape = Value(|_, _| true);
 const ID: DerShape = Value(|tag, id| tag == OBJECT_ID && is_short_id(id));
+/// An integer that is not negative, and has no redundant leading zero.
 const NUMBER: DerShape =
     Value(|_, bytes| !matches!(bytes, [] | [0x80..=0xff, ..] | [0, 0..0x80, ..]));
 const TIME: DerShape = Value(is_time);
 const NAME: DerShape = Items(SEQUENCE, &Items(SET, &One(SEQUENCE, &[ID, ANY])));
 const VALIDITY: DerShape = One(SEQUENCE, &[TIME, TIME]);
+/// The start of a certificate's signed part: version, serial number, signature algorithm, issuer, validity and subject.
 const FIELDS: DerShape = One(SEQUENCE, &[Optional(0xa0, &ANY), ANY, ANY, NAME, VALIDITY, NAME]);
 
 const FLAG: DerShape = Value(|_, bytes| matches!(bytes, [0 | 0xff]));
@@ -138,8 +141,12 @@ impl DerShape {
 /// Advances `der` past an element with this tag, and returns its contents. As in `webpki`, the
 /// length must be encoded in its shortest form, and be below 64 KiB.
 pub(super) fn contents<'a>(tag: u8, der: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let has_one_byte = tag & 0x1f != 0x1f;
-    let (len, rest) = match der.strip_prefix(&[tag]).filter(|_| has_one_byte)? {
+    // If the low five bits are all set, the tag continues in further bytes, which is not supported.
+    if tag & 0x1f == 0x1f {
+        return None;
+    }
+
+    let (len, rest) = match der.strip_prefix(&[tag])? {
         [len @ 0..=0x7f, rest @ ..] | [0x81, len @ 0x80..=0xff, rest @ ..] => {
             (u16::from(*len), rest)
         }
@@ -156,10 +163,12 @@ fn is_name_constraints(mut der: &[u8]) -> bool {
     LISTS.iter().all(|list| list.skip(&mut der).is_some()) && der.is_empty()
 }
 
+/// Splits an OID into its components. The last byte of each is below 0x80.
 fn arcs(id: &[u8]) -> impl Iterator<Item = &[u8]> {
     id.split_inclusive(|byte| *byte < 0x80)
 }
 
+/// Returns whether `id` is an OID whose components are complete and have no leading zero.
 fn is_id(id: &[u8]) -> bool {
     matches!(id, [.., 0..0x80]) && arcs(id).all(|arc| arc[0] != 0x80)
 }
@@ -169,6 +178,7 @@ fn is_short_id(id: &[u8]) -> bool {
     is_id(id) && arcs(id).all(|arc| (arc.len(), arc[0]) < (5, 0x88))
 }
 
+/// Returns whether `bytes` are a BIT STRING: a count of unused bits, then data in which those last bits are zero.
 fn is_bits(bytes: &[u8]) -> bool {
     match bytes {
         [unused @ 0..8, .., last] => last.trailing_zeros() >= u32::from(*unused),

@@ -7,19 +7,20 @@ use rustls::pki_types::CertificateDer;
 use super::verifier::ChainVerifier;
 use super::x509::DecodedCertificate;
 
-/// The earliest that a certificate counts as expiring soon: 90 days ahead. Without this cap, the
-/// last tenth of a CA's lifetime would keep an alert raised for a year.
+/// The longest time before its end at which a certificate counts as expiring soon: 90 days. Without this cap, the warning would last for the last tenth of the lifetime, which for a CA is a year.
 const MAX_WARNING_S: u64 = 90 * 24 * 60 * 60;
 
 /// The lifetimes of the certificates on which a server's connections depend, in Unix seconds.
 #[derive(Clone, Default)]
 pub(crate) struct CertificateLifetimes {
+    /// The lifetimes of this server's own certificates.
     pub(crate) own: Vec<Range<u64>>,
     /// The lifetimes of the intermediates and of the trusted CAs.
     pub(crate) authorities: Vec<Range<u64>>,
 }
 
 impl CertificateLifetimes {
+    /// Collects the lifetimes in the chains with which this server accepts and dials, and those of the trusted CAs that have issued them.
     pub(super) fn of(
         chains: [&[CertificateDer<'_>]; 2],
         verifier: &ChainVerifier,

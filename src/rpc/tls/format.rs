@@ -66,6 +66,7 @@ pub(super) fn is_comparable(name: &GeneralName<'_>) -> bool {
     }
 }
 
+/// Returns whether Go would parse this extension without an error.
 fn is_valid(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
         _ if !encoding::is_valid(extension) => false,
@@ -107,6 +108,7 @@ fn is_valid_name(name: &GeneralName<'_>) -> bool {
     }
 }
 
+/// Returns whether Go accepts `base` as a name constraint. An IP constraint is an address followed by a mask, whose one bits must all come first.
 fn is_valid_constraint(base: &GeneralName<'_>) -> bool {
     let is_suffix = |text: &str| text != "." && is_domain(text.trim_prefix('.'));
     match base {

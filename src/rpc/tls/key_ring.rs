@@ -6,7 +6,7 @@ use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-/// The most keys of a ring. A rotation needs two.
+/// The most keys that the gossip key file may hold. A rotation needs two.
 const MAX_KEYS: usize = 16;
 
 /// The keys for gossip packets, of which there is at least one. The first key encrypts, and all

@@ -21,6 +21,7 @@ use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
 
 use super::encoding::{BOOLEAN, INTEGER, SEQUENCE, contents};
 
+/// The DER encoding of a certificate's version field for X.509 version 3.
 const VERSION_3: [u8; 5] = [0xa0, 3, 2, 1, 2];
 
 /// The first certificate of a chain, patched if necessary so that `webpki` accepts its form.
@@ -47,6 +48,7 @@ impl<'a> AdaptedLeaf<'a> {
         AdaptedLeaf::patched_copy(der).unwrap_or(AdaptedLeaf { der: der.into(), signed: None })
     }
 
+    /// Returns the patched certificate, or `None` if it needs no patch or cannot be parsed.
     fn patched_copy(mut der: &'a [u8]) -> Option<AdaptedLeaf<'a>> {
         let parts = contents(SEQUENCE, &mut der).filter(|_| der.is_empty())?;
         let mut signature = parts;
@@ -62,6 +64,7 @@ impl<'a> AdaptedLeaf<'a> {
     }
 }
 
+/// Returns the signed `fields` of a version 1 certificate, marked as version 3. Returns `None` for any other certificate.
 fn with_version(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
     // Patch only a certificate that ends with its public key. Go ignores extensions in version 1,
     // and marking it as version 3 would make them take effect.
@@ -69,6 +72,7 @@ fn with_version(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
     (fields.starts_with(&[INTEGER]) && ends_with_key).then(|| [&VERSION_3, fields].concat())
 }
 
+/// Returns the signed `fields` with `CA:TRUE` changed to `CA:FALSE`, or `None` if they have no `CA:TRUE`.
 fn without_ca(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
     let constraints = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS).ok()??;
     let [SEQUENCE, 0..0x80, BOOLEAN, 1, is_ca @ 0xff, ..] = constraints.value else { return None };

@@ -6,8 +6,8 @@
 //!   context        the loaded files, which are reloaded when they change
 //!   verifier       checks the certificate of the other end, whichever end has dialed
 //!   rules          rejects the chains that Go rejects but `webpki` accepts
-//!   format         does that for the fields of one certificate
-//!   encoding       does that for the DER encoding of those fields
+//!   format         rejects the malformed certificate fields that Go rejects
+//!   encoding       rejects the DER encodings of those fields that Go rejects
 //!   leaf           accepts the leaf certificates that Go accepts but `webpki` rejects
 //!   provider       chooses the algorithms, and lets this end present such a leaf
 //!   accepting      chooses the key exchange for an incoming connection

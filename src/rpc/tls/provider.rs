@@ -25,9 +25,11 @@ pub fn crypto_provider() -> CryptoProvider {
     }
 }
 
+/// Loads each private key as an [`OpaqueKey`].
 #[derive(Debug)]
 struct OpaqueKeys;
 
+/// A signing key that does not expose its public half, so that rustls does not compare it with the certificate.
 #[derive(Debug)]
 struct OpaqueKey(Arc<dyn SigningKey>);
 

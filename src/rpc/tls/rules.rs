@@ -98,6 +98,7 @@ pub(super) fn check_key(certificate: &DecodedCertificate<'_>) -> Result<(), Cert
     Err(CertificateViolation::of(certificate, &problem))
 }
 
+/// Checks that a certificate is valid at `now`, allows `usage`, and has no unknown critical extension.
 fn check_use(
     certificate: &DecodedCertificate<'_>,
     usage: KeyUsage,

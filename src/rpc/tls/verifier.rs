@@ -30,6 +30,7 @@ use super::{pem, rules};
 /// through all of them, which for a long list could block an executor for seconds.
 const MAX_INTERMEDIATES: usize = 4;
 
+/// Verifies the other end's certificate chain for rustls, on both the accepting and the dialing side.
 #[derive(Debug)]
 pub(super) struct ChainVerifier {
     /// The trusted certificates, or `None` to accept every certificate.
@@ -105,8 +106,7 @@ impl ChainVerifier {
 
         if trusted.certificates.contains(first) {
             rules::check_path(&presented[..1], usage, now)?;
-            // Let `webpki` parse the certificate as a leaf too. As a trust anchor, it skips most
-            // fields of a version 1 certificate.
+            // Let `webpki` parse the certificate as a leaf too. So far it has parsed it only as a trust anchor, and there it skips most fields of a version 1 certificate.
             return EndEntityCert::try_from(&AdaptedLeaf::new(first).der)
                 .map(drop)
                 .map_err(convert);
@@ -236,7 +236,7 @@ impl TrustStore {
             Ok(rules::check_path(&path, usage, now)?)
         };
 
-        // The callback can return only a `webpki` error, so the real reason is kept on the side.
+        // The callback can return only a `webpki` error, so the real reason is stored in `rule_error`.
         let accept = |path: &VerifiedPath<'_>| {
             check(path).map_err(|error| {
                 rule_error.set(Some(error));

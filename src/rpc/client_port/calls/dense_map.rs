@@ -1,14 +1,15 @@
-//! A map from call tokens to large values that stores the values contiguously, in a slab.
+//! A map from call tokens (the numbers that identify a connection's calls) to large values. It stores the values contiguously, in a slab.
 //!
-//! A hash table would scatter the calls of one pipeline message in memory, and every processing
-//! stage would have a cache miss per call.
+//! One message of a pipeline stream carries many calls, which are processed together. A hash table would scatter them in memory, and every processing stage would have a cache miss per call.
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use slab::Slab;
 
 pub(super) struct DenseMap<T> {
+    /// The index in `values` of each token.
     slots: HashMap<u64, usize, FixedState>,
+    /// Each value with its token, by which `shrink` updates `slots` when it moves the value.
     values: Slab<(u64, T)>,
 }
 
@@ -22,11 +23,13 @@ impl<T> DenseMap<T> {
     }
 
     pub(super) fn get(&self, token: u64) -> Option<&T> {
-        Some(&self.values[*self.slots.get(&token)?].1)
+        let (_, value) = &self.values[*self.slots.get(&token)?];
+        Some(value)
     }
 
     pub(super) fn get_mut(&mut self, token: u64) -> Option<&mut T> {
-        Some(&mut self.values[*self.slots.get(&token)?].1)
+        let (_, value) = &mut self.values[*self.slots.get(&token)?];
+        Some(value)
     }
 
     pub(super) fn values(&self) -> impl Iterator<Item = &T> {
@@ -39,7 +42,8 @@ impl<T> DenseMap<T> {
     }
 
     pub(super) fn remove(&mut self, token: u64) -> Option<T> {
-        Some(self.values.remove(self.slots.remove(&token)?).1)
+        let (_, value) = self.values.remove(self.slots.remove(&token)?);
+        Some(value)
     }
 
     /// Frees the unused capacity if more than three quarters of it are unused.

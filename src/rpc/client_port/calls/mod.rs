@@ -9,6 +9,12 @@
 //! ```
 //!
 //! A call also ends when it is cancelled, at its deadline, or with the connection.
+//!
+//! - The *service* executes the calls. Its *outputs*, such as responses, arrive in the connection's inbox.
+//! - A *pipeline* is a bidirectional stream whose messages each carry many calls.
+//! - A *time slice* is one poll of the connection's task. It makes several *passes* of the connection's loop.
+//! - A *tick* is the connection's periodic check for slow clients.
+//! - A *budget* is a memory limit that clients share.
 
 mod dense_map;
 mod pages;
@@ -78,6 +84,7 @@ pub(super) struct ConnectionCalls<B: ServiceBackend, R: HttpResponder> {
     deadlines: BTreeSet<(Instant, u64)>,
     /// The number that this connection currently contributes to [`PortState::incomplete_requests`].
     reported_request_count: usize,
+    /// True once the server shuts down. Calls without a natural end, such as watches, are then rejected.
     is_draining: bool,
     /// The number of bytes that can still be written to the socket's send buffer in this pass.
     /// Responses that do not fit wait in `sending`.
@@ -279,9 +286,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         // A cancellation wakes a sending call, and `poll_sending` then ends it. But `poll_sending`
         // does nothing while the socket's send buffer is full, so in that case check these calls
         // here.
-        let sending =
-            self.sending.iter_mut().take(if self.writable_bytes == 0 { usize::MAX } else { 0 });
-        let sending = sending.filter_map(|(token, entry)| {
+        let checked_count = if self.writable_bytes == 0 { usize::MAX } else { 0 };
+        let sending = self.sending.iter_mut().take(checked_count).filter_map(|(token, entry)| {
             entry
                 .streaming
                 .writer
@@ -322,17 +328,18 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
 
         let limits = self.port.limits;
         let max_receiving = Duration::from_millis(limits.max_receiving_ms);
-        // Requests that arrive too slowly.
+        // Find the requests that arrive too slowly.
         let unfinished = self.receiving.iter_mut().filter_map(|(token, receiving)| {
             (receiving.body.blocks_others() || receiving.call.started_at + max_receiving < self.now)
                 .then_some(*token)
         });
 
-        // Responses that are not read, and streams whose stalled message holds budget that others
-        // need.
+        // Find the responses that are not read, and the streams whose stalled message holds memory budget that other requests wait for.
         let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
             let StreamingResponse { writer, requests, .. } = &mut sending.streaming;
-            requests.iter_mut().for_each(BodyReader::release_idle_budget);
+            if let Some(reader) = requests.as_mut() {
+                reader.release_idle_budget();
+            }
             let blocks_others = requests.as_mut().is_some_and(BodyReader::blocks_others)
                 && !self.pipelines.get(token).is_some_and(|pipeline| pipeline.awaits_service());
             (writer.tick(limits.tick_ms) > limits.max_unread_stream_ms || blocks_others)
@@ -361,6 +368,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
 
 /// The transitions of a call between `receiving`, `waiting` and `sending`.
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
+    /// Creates a call with a new token and its deadline, and reports its start to the metrics.
     fn new_call(&mut self, options: CallOptions, source: Arc<ClientIdentity>) -> OpenCall {
         self.port.observer.call_began(options.method);
         let mut call = OpenCall {

@@ -57,12 +57,14 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
 
         let mut sending = self.begin_sending(call, responder, None);
-        let StreamingResponse { writer, next_step: then, buffer_permit: buffer, .. } =
+        let StreamingResponse { writer, next_step, buffer_permit, .. } =
             &mut sending.streaming;
-        buffer.charge(text.len());
-        writer.pending_chunks.extend(Some(text).filter(|text| !text.is_empty()));
+        buffer_permit.charge(text.len());
+        if !text.is_empty() {
+            writer.pending_chunks.push_back(text);
+        }
         writer.has_sent_head = true;
-        *then = NextStep::Finish;
+        *next_step = NextStep::Finish;
         self.sending.insert(sending.call.token, sending);
     }
 }

@@ -6,10 +6,9 @@
 //!                                                                 └─> large results ─┘   alternating
 //! ```
 //!
-//! The stream itself is a call in `sending`, so the timeouts for stalled clients apply to it as to
-//! any stream. A call stays open until its result has fit into the client's flow-control window. At
-//! the limit of open calls, the stream gets no more window for requests. So the memory held by a
-//! client that does not read is bounded.
+//! The service is the layer that executes calls. Admission means that a large request waits until it can acquire its size from the request budget, a memory limit that clients share. While it waits, its bytes are charged to a second such limit, the buffer budget. A token is the number that identifies a call, or the stream itself, within the connection.
+//!
+//! The stream itself is a call in `ConnectionCalls::sending`, so the timeouts for stalled clients apply to it as to any stream. A call stays open until its result has fit into the client's flow-control window. At the limit of open calls, the stream gets no more window for requests. So the memory held by a client that does not read is bounded.
 //!
 //! A shutdown, a malformed message and the end of the client's stream all stop a pipeline in the
 //! same way: the open calls finish, and a final message informs the client that no other call was
@@ -52,9 +51,7 @@ pub(super) struct PipelineState {
     waker: Waker,
     /// The received messages, or their unread remainders, whose calls have not been started yet.
     messages: VecDeque<Bytes>,
-    /// The part of the request budget that `messages` hold. It is released only after all their
-    /// calls have started, so a call that waited for it could deadlock. Instead, the calls may
-    /// overdraw the budget by about the same amount.
+    /// The part of the request budget that `messages` hold. It is released only after all their calls have started, so one of those calls could deadlock if it waited for the budget. Instead, the calls may exceed the budget by about this amount.
     admitted_bytes: usize,
     /// The amount by which the calls of the current messages have overdrawn the request budget.
     overdraft_bytes: usize,
@@ -73,6 +70,7 @@ pub(super) struct PipelineState {
     encoded: Vec<u64>,
     /// The status with which the stream will end. Once it is set, no new call is started.
     final_status: Option<Result<(), Error>>,
+    /// True once the server's final message is queued, which tells the client that no further call was started.
     has_sent_last: bool,
 }
 
@@ -88,10 +86,10 @@ pub(super) struct OpenPipelinedCall {
     result: Result<SmallVec<Response, 1>, Error>,
 }
 
+/// The progress of one call inside a pipeline stream.
 enum PipelinedStage {
-    /// The request waits for admission. Holds the encoded request, its queued claim on the request
-    /// budget, and the buffer permit for its memory while it waits.
-    Admitting(Box<(Bytes, BudgetPermit, BudgetPermit)>),
+    /// The request waits until the memory budget for large requests has room.
+    Admitting(Box<QueuedRequest>),
     /// The service is executing the call.
     Waiting,
     /// The result waits to be encoded. Holds the amount that it adds to
@@ -101,18 +99,27 @@ enum PipelinedStage {
     Encoded,
 }
 
+/// A large request that waits until the request budget has room for it.
+struct QueuedRequest {
+    /// The encoded request.
+    message: Bytes,
+    /// The permit that waits in the queue of the request budget.
+    request_permit: BudgetPermit,
+    /// Charges `message` to the buffer budget while it waits.
+    _buffer_permit: BudgetPermit,
+}
+
 impl PipelineState {
     pub(super) fn new(waker: Waker) -> Box<PipelineState> {
-        let (messages, admitting, small_results, large_results) = Default::default();
         Box::new(PipelineState {
             waker,
-            messages,
+            messages: VecDeque::new(),
             admitted_bytes: 0,
             overdraft_bytes: 0,
             open_call_count: 0,
-            admitting,
-            small_results,
-            large_results,
+            admitting: VecDeque::new(),
+            small_results: VecDeque::new(),
+            large_results: VecDeque::new(),
             small_result_bytes: 0,
             encoded: Vec::new(),
             final_status: None,
@@ -132,8 +139,7 @@ impl PipelineState {
         fits || self.admitted_bytes > 0
     }
 
-    /// Returns true if the remaining calls of an admitted message are delayed by the service, and
-    /// not by a client that does not read its results.
+    /// Returns true if the stream's messages hold request budget only because the service is still executing earlier calls, and not because the client fails to read its results. The stream must then not be aborted as stalled.
     pub(super) fn awaits_service(&self) -> bool {
         self.admitted_bytes > 0 && self.encoded.is_empty()
     }
@@ -155,8 +161,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), AbortReason>> {
         let token = stream.call.token;
-        // The service responds to the pipeline call itself with the pipeline's limits. No call
-        // starts before that response.
+        // The service responds to the pipeline call itself with the pipeline's limits, which sets `next_step` to `Finish`. No call starts before that response.
         if stream.streaming.next_step == NextStep::Finish {
             let is_sent = self.send_results(stream, cx)?.is_ready();
             if self.pipeline(token).has_sent_last {
@@ -216,6 +221,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 stream.requests().finish_messages();
                 pipeline.admitted_bytes = 0;
                 pipeline.overdraft_bytes = 0;
+                // Requests that wait for admission use the buffer budget. Do not add to them once an eighth of it is used.
                 let buffers = &self.port.buffer_bytes;
                 if !pipeline.admitting.is_empty() && buffers.used() > buffers.capacity() / 8 {
                     return Ok(());
@@ -273,8 +279,10 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             Ok(_) => Err(super::TOO_MANY_CALLS),
             Err(error) => Err(error),
         };
-        let (stage, failure) = stage
-            .map_or_else(|error| (PipelinedStage::Waiting, Some(error)), |stage| (stage, None));
+        let (stage, failure) = match stage {
+            Ok(stage) => (stage, None),
+            Err(error) => (PipelinedStage::Waiting, Some(error)),
+        };
 
         let token = call.token;
         let result = Ok(SmallVec::new());
@@ -301,7 +309,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let mut permit = is_large.then(|| self.budgets.request_bytes.permit(self.remote.origin));
         let must_wait =
             |permit: &mut BudgetPermit| !self.pipeline(stream_token).try_acquire(permit, bytes);
-        let Some(mut claim) = permit.take_if(must_wait) else {
+        let Some(mut request_permit) = permit.take_if(must_wait) else {
             return self
                 .decode_and_submit(call, Ok(message), permit)
                 .map(|()| PipelinedStage::Waiting);
@@ -316,18 +324,21 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
 
         let pipeline = self.pipeline(stream_token);
         let waker = pipeline.waker.clone();
-        claim.enqueue(bytes, || waker.wake());
+        request_permit.enqueue(bytes, || waker.wake());
         pipeline.admitting.push_back(call.token);
-        Ok(PipelinedStage::Admitting((Bytes::copy_from_slice(&message), claim, buffer).into()))
+        Ok(PipelinedStage::Admitting(Box::new(QueuedRequest {
+            message: Bytes::copy_from_slice(&message),
+            request_permit,
+            _buffer_permit: buffer,
+        })))
     }
 
-    /// Passes the waiting requests that have been admitted to the service. The budget grants a
-    /// connection's claims in order, so this stops at the first request that still waits.
+    /// Passes the waiting requests that have acquired their memory to the service. The request budget serves a connection's requests in order, so this stops at the first one that still waits.
     fn submit_admitted(&mut self, stream_token: u64) {
         while let Some(&token) = self.pipeline(stream_token).admitting.front()
             && let Some(OpenPipelinedCall { stage: PipelinedStage::Admitting(pending), .. }) =
                 self.pipelined.get(token)
-            && !pending.1.is_waiting()
+            && !pending.request_permit.is_waiting()
         {
             self.pipeline(stream_token).admitting.pop_front();
             let mut pipelined = self.pipelined.remove(token).expect("it was found");
@@ -335,7 +346,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 unreachable!("it matched")
             };
             let submitted =
-                self.decode_and_submit(&mut pipelined.call, Ok(admitted.0), Some(admitted.1));
+                self.decode_and_submit(&mut pipelined.call, Ok(admitted.message), Some(admitted.request_permit));
             self.pipelined
                 .insert(token, OpenPipelinedCall { stage: PipelinedStage::Waiting, ..pipelined });
             if let Err(error) = submitted {
@@ -357,8 +368,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let has_more = matches!(output, CallOutput::More(_));
 
         match (output, &mut *result) {
-            // The service wants the memory of this response back for other calls. An encoded result
-            // cannot be removed from its message, so the whole stream must end.
+            // An output after the complete result means that the service wants the response's memory back for other calls. An encoded result cannot be removed from its message, so the whole stream must end.
             (_, Ok(_)) if matches!(stage, PipelinedStage::Encoded) => {
                 return self.abort(stream_token, |_| Error::Unsent.into());
             }
@@ -465,6 +475,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         );
         encoded.reserve(small_results.len());
 
+        // A batch size of one byte ends the message after its first result.
         for (queue, batch_bytes) in [(small_results, RESULT_BATCH_BYTES), (large_results, 1)] {
             framing::put_unless_empty(&mut out, |out| {
                 let end = out.len() + batch_bytes;

@@ -1,4 +1,4 @@
-//! Decodes the request of a unary, streaming or pipelined call, and passes it to the service.
+//! Decodes the request of a call, and passes it to the service, the layer that executes calls. That covers unary calls, streams, and the calls that arrive inside a pipeline stream.
 
 use std::sync::Arc;
 
@@ -37,6 +37,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         backend.send(id, CallInput::Rejected(Box::new((head, call.options.method, error))));
     }
 
+    /// Decodes a request. During a shutdown, rejects the calls that have no natural end, such as watches.
     pub(super) fn decode(&self, call: &OpenCall, message: Bytes) -> Result<Request, Error> {
         if self.is_draining && call.options.method.is_endless() {
             return Err(Error::ShuttingDown);

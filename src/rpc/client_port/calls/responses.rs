@@ -1,5 +1,6 @@
-//! Sends the successful responses of a connection's calls: at once if they fit the client's window,
-//! and otherwise piece by piece from `sending`.
+//! Sends the successful responses of a connection's calls: at once if they fit the client's flow-control window, and otherwise piece by piece, while the call is in `ConnectionCalls::sending`.
+//!
+//! The responses arrive as outputs of the service, the layer that executes calls.
 
 use std::task::{Context, Poll};
 
@@ -55,6 +56,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.encode_buffer.split().freeze()
     }
 
+    /// Creates the state for a response that is sent piece by piece, and schedules its first poll. `requests` reads the client's messages if the call is a bidirectional stream.
     pub(super) fn begin_sending(
         &self,
         call: OpenCall,

@@ -1,5 +1,8 @@
-//! Reports the incomplete requests of a connection to HTTP/2 flow control, and admits or rejects
-//! the waiting ones at once if they stall the connection.
+//! Reports the incomplete requests of a connection to HTTP/2 flow control, and admits or rejects the waiting ones at once if they stall the connection.
+//!
+//! A large request waits for admission: it gets no flow-control window until it has acquired its size from the request budget, a memory limit that clients share. The bytes that have already arrived are charged to a second limit, the buffer budget. Behind a proxy, the waiting requests can fill the proxy's buffer and so block all other calls of the connection. That is a stall.
+//!
+//! An executor is a thread that serves many connections. A pipeline is a bidirectional stream whose messages each carry many calls.
 
 use std::sync::atomic::Ordering;
 
@@ -66,12 +69,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 .all(|sending| sending.call.options.method.row().shape == CallShape::Watch)
     }
 
-    /// Resolves a stall: admits the waiting requests whose remaining bytes are still in the client,
-    /// oldest first, with up to half of the server's free memory. Rejects those that do not fit. A
-    /// proxy can then forward or discard what it has buffered.
+    /// Resolves a stall, in which requests that wait for memory have filled a proxy's buffer. Admits the waiting requests whose remaining bytes are still in the client, oldest first, with up to half of the server's free memory. Rejects those that do not fit. The proxy can then forward or discard what it has buffered.
     pub(in crate::rpc::client_port) fn admit_or_reject_waiting(&mut self) {
-        // Borrowed memory shows up as resident only once its bytes have arrived, so subtract it
-        // explicitly.
+        // Requests that were admitted in this way before count as resident memory only once their bytes have arrived, so subtract their sizes explicitly.
         let borrowed_bytes = self.port.config.totals.borrowed_bytes.load(Ordering::Relaxed);
         let free_bytes = self.port.limits.memory_bytes.saturating_sub(resident_bytes());
         let mut borrowable_bytes = (free_bytes / 2).saturating_sub(borrowed_bytes);

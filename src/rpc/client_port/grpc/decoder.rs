@@ -10,11 +10,10 @@ use crate::service::{CallShape, Error, Method, MethodMode, TxnLimits};
 
 /// The maximum factor by which gzip data can expand when it is decompressed.
 const MAX_GZIP_RATIO: usize = 1032;
-/// The minimum work charged for a compressed message. Setting up the decompressor takes about as
-/// long as decompressing this many bytes.
+/// The minimum that a compressed message adds to `work_bytes`, the count by which a connection decides to yield. Setting up the decompressor takes about as long as decompressing this many bytes.
 const GZIP_SETUP_COST_BYTES: usize = 16 << 10;
 
-/// The request decoder for gRPC. [`RequestDecoder`](crate::rpc::client::codec::RequestDecoder)
+/// The request decoder for gRPC. [`RequestDecoder`](crate::rpc::client_port::codec::RequestDecoder)
 /// documents the methods.
 pub(in crate::rpc::client_port) struct GrpcDecoder {
     method: Method,
@@ -99,11 +98,10 @@ impl GrpcDecoder {
         work_bytes: &mut usize,
     ) -> Result<Option<Bytes>, Error> {
         let message = self.assembler.next_message()?;
-        let Some(compressed) = message
-            .as_ref()
-            .filter(|_| self.next_prefix.is_some_and(|prefix| prefix.is_compressed))
-        else {
-            return Ok(message);
+        let is_compressed = self.next_prefix.is_some_and(|prefix| prefix.is_compressed);
+        let compressed = match &message {
+            Some(compressed) if is_compressed => compressed,
+            _ => return Ok(message),
         };
 
         let max_bytes = if self.is_renewal() { small_bytes } else { self.limits.message_bytes() };

@@ -19,8 +19,7 @@ use crate::service::{ApiFamily, ClientIdentity, ClientQuirk};
 pub(in crate::rpc::client_port) enum GrpcDialect {
     /// mökv's own API.
     Native,
-    /// etcd's API, called with tonic. Messages may share frames, because its `h2` closes the
-    /// connection if many small frames are unread.
+    /// etcd's API, called with tonic. Messages may share frames, because tonic's HTTP/2 library closes the connection if many small frames are unread.
     Tonic,
     /// etcd's API, called with another standard gRPC library.
     Library,

@@ -2,6 +2,8 @@
 //!
 //! HTTP/1 has no flow control of its own, so this module emulates one window in each direction. A
 //! client cancels a call by closing its connection.
+//!
+//! hyper parses a request and hands it to `RequestReceiver`. The transport then starts a call for it, whose `QueueResponder` puts the response in a `ResponseQueue`. hyper reads that queue through `QueuedResponse`. A tick is the connection's periodic check for slow and dead clients.
 
 mod targets;
 
@@ -169,7 +171,7 @@ impl HttpTransport for Http1Transport {
     fn evict(&mut self, _: &mut Context<'_>) {}
 }
 
-/// An HTTP/1 request body that stops reading while a full window of its bytes is not released.
+/// An HTTP/1 request body that emulates flow control: it stops reading while [`WINDOW_BYTES`] were read and not passed to [`RequestBody::release`] yet.
 pub(super) struct WindowedBody {
     incoming: Incoming,
     withheld_bytes: usize,
@@ -230,7 +232,9 @@ pub(super) struct QueueResponder {
 impl QueueResponder {
     fn push(&self, chunk: Bytes) {
         self.queue.unwritten_bytes.update(|bytes| bytes + chunk.len());
-        self.queue.chunks.borrow_mut().extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+        if !chunk.is_empty() {
+            self.queue.chunks.borrow_mut().push_back(chunk);
+        }
         self.connection_waker.wake_by_ref();
     }
 }
@@ -294,7 +298,10 @@ struct RequestReceiver(Rc<SocketState>);
 struct QueuedResponse(Rc<ResponseQueue>);
 
 /// A chunk of a response body that updates its queue's count of unwritten bytes as hyper writes it.
-struct QueuedChunk(Bytes, Rc<ResponseQueue>);
+struct QueuedChunk {
+    bytes: Bytes,
+    queue: Rc<ResponseQueue>,
+}
 
 impl Service<Request<Incoming>> for RequestReceiver {
     type Response = Response<QueuedResponse>;
@@ -328,7 +335,7 @@ impl Body for QueuedResponse {
         match self.0.chunks.borrow_mut().pop_front() {
             None if !self.0.is_complete.get() => Poll::Pending,
             chunk => Poll::Ready(
-                chunk.map(|bytes| Ok(Frame::data(QueuedChunk(bytes, Rc::clone(&self.0))))),
+                chunk.map(|bytes| Ok(Frame::data(QueuedChunk { bytes, queue: Rc::clone(&self.0) }))),
             ),
         }
     }
@@ -336,17 +343,17 @@ impl Body for QueuedResponse {
 
 impl Buf for QueuedChunk {
     fn remaining(&self) -> usize {
-        self.0.len()
+        self.bytes.len()
     }
 
     fn chunk(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 
     fn advance(&mut self, written_bytes: usize) {
-        self.0.advance(written_bytes);
-        self.1.unwritten_bytes.update(|bytes| bytes - written_bytes);
-        if let Some(waker) = self.1.sender_waker.take() {
+        self.bytes.advance(written_bytes);
+        self.queue.unwritten_bytes.update(|bytes| bytes - written_bytes);
+        if let Some(waker) = self.queue.sender_waker.take() {
             waker.wake();
         }
     }

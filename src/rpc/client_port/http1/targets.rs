@@ -67,6 +67,7 @@ impl TargetFilter {
         }
     }
 
+    /// Adds one byte to the request line. Replaces it by `?` if it is a `#`, or follows one in a path below `/kv/`.
     fn continue_request_line(&mut self, byte: &mut u8) {
         let is_after_hash = std::mem::replace(&mut self.is_after_hash, *byte == b'#');
         if *byte == b'#' || is_after_hash && self.is_key_request && byte.is_ascii_graphic() {

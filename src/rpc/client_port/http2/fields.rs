@@ -45,7 +45,8 @@ const CODES_BY_LENGTH: [u32; 31] = [
     29, 0, 4,
 ];
 /// The Huffman code of `#`, and its length in bits.
-const NUMBER_SIGN: (u32, usize) = (0xffa, 12);
+const NUMBER_SIGN_CODE: u32 = 0xffa;
+const NUMBER_SIGN_BITS: usize = 12;
 
 /// Rewrites header blocks, and tracks which entries of the client's dynamic table are an
 /// `:authority` or a `:path`.
@@ -109,6 +110,7 @@ impl FieldFilter {
         let (mut name, index) = self.look_up(take_integer(block, mask)?)?;
 
         let from_name = *block;
+        // Index 0 means that the name follows as a string.
         if index == 0 {
             name = take_string(block)?.name();
         }
@@ -148,6 +150,7 @@ impl FieldFilter {
             FieldName::Other
         };
 
+        // The table of `h2` lacks each `:authority` that the client added after this entry.
         let removed_since = (self.authorities & (entry - 1)).count_ones();
         Some((name, index - removed_since as usize))
     }
@@ -189,7 +192,7 @@ fn has_number_sign(coded: &[u8]) -> bool {
         code = code << 1 | u32::from(bit);
         length += 1;
         end = (end << 1) + CODES_BY_LENGTH[length];
-        if (code, length) == NUMBER_SIGN {
+        if code == NUMBER_SIGN_CODE && length == NUMBER_SIGN_BITS {
             return true;
         }
         if code < end {

@@ -67,8 +67,7 @@ impl HeaderFilter {
         }
     }
 
-    /// Filters bytes from `received` into `out`, until `out` is full or no bytes are left. The
-    /// responses to dropped DATA frames are queued in `updates`.
+    /// Filters bytes from `received` into `out`, until `out` is full or no bytes are left. A DATA frame on a stream that the client has reset is dropped, and the frames that answer it are queued in `updates`.
     pub(super) fn pass(
         &mut self,
         received: &mut &[u8],
@@ -111,6 +110,7 @@ impl HeaderFilter {
         self.output.shrink_to_fit();
     }
 
+    /// Moves as many filtered bytes from `output` to `out` as fit.
     fn pass_output(&mut self, out: &mut ReadBuf<'_>) {
         if self.output.is_empty() {
             return;
@@ -127,6 +127,7 @@ impl HeaderFilter {
         }
     }
 
+    /// Handles a frame header: starts or continues a header block, drops DATA on a stream that was reset, or passes the header on to `h2`.
     fn begin_frame(&mut self, head: FrameHead, updates: &mut WindowUpdates) {
         self.frame = head;
         self.is_dropping = false;

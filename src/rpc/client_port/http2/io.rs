@@ -10,6 +10,8 @@
 //!   h2 --poll_write--> FrameSplitter --> send buffer (about 256 KiB) --end of time slice--> send(2)
 //!   h2 <--poll_read--- HeaderFilter <--- read-ahead (up to 64 KiB) <--once per time slice-- recv(2)
 //! ```
+//!
+//! A time slice is one poll of the connection's task, and a tick is its periodic check for slow and dead clients. The executor (the thread that runs the task) is overloaded while many large requests wait for admission, that is, for room in their memory budget.
 
 use std::cell::RefCell;
 use std::io;
@@ -39,17 +41,12 @@ const MAX_SEND_BUFFER_BYTES: usize = 256 << 10;
 /// The cost that flood detection charges for each received frame other than HEADERS and DATA, such
 /// as PING.
 ///
-/// Correct clients send these frames along with their calls and in response to data. So each byte
-/// sent to the client reduces its debt by one, and the HEADERS of each call cancel the cost of
-/// [`FRAMES_PER_CALL`] frames. The acknowledgement of a PING is shorter than this cost, so a flood
-/// cannot pay for itself.
+/// The costs add up to the client's debt, and too much debt counts as a flood. Correct clients send these frames along with their calls and in response to data. So each byte sent to the client reduces its debt by one, and the HEADERS of each call cancel the cost of [`FRAMES_PER_CALL`] frames. The acknowledgement of a PING is shorter than this cost, so the acknowledgements cannot cancel the debt of a PING flood.
 const FRAME_COST_BYTES: usize = 32;
 const FRAMES_PER_CALL: usize = 4;
-/// The debt from control frames at which a connection counts as flooded: about 8,000 frames between
-/// two ticks.
+/// The total cost of control frames (see [`FRAME_COST_BYTES`]) above which a connection counts as flooded: about 8,000 frames between two of its periodic checks.
 const MAX_CONTROL_DEBT_BYTES: usize = 256 << 10;
-/// The maximum number of SETTINGS frames between two ticks. They have a lower limit than other
-/// control frames, because `h2` visits all open streams for each.
+/// The maximum number of SETTINGS frames between two periodic checks of the connection. They have a lower limit than other control frames, because `h2` visits all open streams for each.
 const MAX_SETTINGS: usize = 100;
 
 /// A socket with its read and write buffers.
@@ -84,8 +81,7 @@ pub(in crate::rpc::client_port) struct CorkedSocket {
     /// The cost of the control frames received since the last tick, minus the credit for calls and
     /// sent bytes. See [`FRAME_COST_BYTES`].
     control_debt_bytes: usize,
-    /// The number of RST_STREAM frames that the client may send without adding to its flood debt.
-    /// Each stream that it opens earns one, up to `max_streams`, and they never expire.
+    /// The number of RST_STREAM frames that the client may send without adding to `control_debt_bytes`. Each stream that it opens earns one, up to `max_streams`, and they never expire.
     free_reset_count: u32,
     max_streams: u32,
     /// The number of SETTINGS frames received since the last tick.

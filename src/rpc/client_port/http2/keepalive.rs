@@ -48,8 +48,7 @@ impl PingKeepalive {
             self.ping(cx);
         }
 
-        // The ping is sent at the first tick at or after the keepalive interval, and the timeout
-        // counts from that tick.
+        // This method runs every `tick_ms`, so the ping is sent when the silence reaches the keepalive interval rounded up to a multiple of that. The timeout counts from then.
         let ping_sent_ms = limits.keepalive_interval_ms.div_ceil(tick_ms).saturating_mul(tick_ms);
         self.silent_ms.saturating_sub(ping_sent_ms) < limits.keepalive_timeout_ms
     }

@@ -3,6 +3,8 @@
 //!
 //! `h2` sends RST_STREAM with NO_ERROR once the last handle of such a stream is dropped. RFC 9113
 //! allows that, but curl 7.88 discards a response that arrives together with the reset.
+//!
+//! The delay is counted in ticks, the connection's periodic checks, which run every 5 s by default.
 
 use std::cell::RefCell;
 
@@ -16,7 +18,9 @@ const MAX_STREAMS: usize = 16;
 /// `h2` discards the stream's data meanwhile.
 #[derive(Default)]
 pub(super) struct LingeringStreams {
+    /// The handles that were added since the last tick.
     newer: RefCell<Vec<FlowControl>>,
+    /// The handles that were added in the interval before. The next tick drops them.
     older: RefCell<Vec<FlowControl>>,
 }
 

@@ -1,9 +1,11 @@
 //! The HTTP/2 transport of a client connection, built on `h2`. It enforces these limits:
 //!
 //! ```text
+//!  what is limited                          limit                  beyond the limit
 //!  unsent bytes for the socket              256 KiB                responses wait
-//!  silence during and after the handshake   10 s, 50 s by default  closed, logged
-//!  control frames that belong to no call    about 8,000 in 5 s     ENHANCE_YOUR_CALM
+//!  silence during the handshake             10 s                   the connection is closed, with a log line
+//!  silence after the handshake              50 s by default        the connection is closed, with a log line
+//!  control frames that belong to no call    about 8,000 in 5 s     GOAWAY with ENHANCE_YOUR_CALM
 //! ```
 //!
 //! Some clients and proxies need behaviour that `h2` does not offer, so three filters sit between
@@ -11,7 +13,7 @@
 //!
 //! | direction | file | purpose |
 //! |---|---|---|
-//! | in | `fields.rs`, `resets.rs` | removes `:authority`, and drops DATA that follows its stream's reset |
+//! | in | `headers.rs`, `fields.rs`, `resets.rs` | removes `:authority`, and drops DATA that follows its stream's reset |
 //! | out | `messages.rs` | sends each message of etcd's API in its own frame |
 //! | out | `window_updates.rs` | gives each stream its own flow-control window |
 //!

@@ -1,10 +1,8 @@
 //! Remembers the streams that a client has just reset, so that their late DATA does not reach `h2`.
 //!
-//! Netty writes RST_STREAM at once but DATA only at its next flush, so the last DATA of a cancelled
-//! grpc-java call can follow its reset. `h2` usually responds to that with STREAM_CLOSED. But at a
-//! deadline, both sides end the call at the same time. The client's reset then replaces the one
-//! that `h2` has not sent yet. `h2` remembers the stream for one tick, and treats DATA on it as an
-//! error of the whole connection.
+//! Netty writes RST_STREAM at once but DATA only at its next flush, so the last DATA of a cancelled grpc-java call can follow its reset. `h2` usually responds to that with STREAM_CLOSED, which is harmless. But at a deadline, both sides end the call at the same time. The client's reset then replaces the one that `h2` has not sent yet. In that state, `h2` treats DATA on the stream as an error of the whole connection, for as long as it remembers the stream.
+//!
+//! That time is one tick, the interval of the connection's periodic check, so this module remembers the stream for at least as long.
 
 /// The ids of the streams that the client has recently reset. It keeps at least the last
 /// `max_streams` of them, since a client cannot have frames in flight for more streams. It is

@@ -17,6 +17,7 @@ use super::messages::{FrameSplitter, MessageSender, poll_capacity};
 use super::windows::{MAX_GRANT_BYTES, StreamWindow};
 use crate::rpc::client_port::exchange::{AbortReason, BodyPresence, HttpResponder, RequestBody};
 
+/// The request body of one HTTP/2 stream.
 pub(in crate::rpc::client_port) struct StreamBody {
     pub(super) stream: RecvStream,
     pub(super) window: StreamWindow,
@@ -26,6 +27,7 @@ pub(in crate::rpc::client_port) struct StreamBody {
     pub(super) lingering: Option<Rc<LingeringStreams>>,
 }
 
+/// Sends the response of one HTTP/2 stream.
 pub(in crate::rpc::client_port) struct StreamResponder {
     head: SendResponse<Bytes>,
     /// The stream for the response body. `None` until the response headers are sent.
@@ -81,9 +83,7 @@ impl RequestBody for StreamBody {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, AbortReason>>> {
         let Some(data) = ready!(self.stream.poll_data(cx)?) else { return Poll::Ready(None) };
 
-        // This returns only connection window, because the stream updates of `h2` are dropped. If
-        // requests that wait for admission kept connection window, they would block admitted
-        // requests and lease renewals.
+        // Return the connection's window at once. This does not return the stream's window, because `window_updates.rs` drops the stream updates of `h2`. If requests that wait for memory kept connection window, they would block all other requests, including lease renewals.
         self.stream.flow_control().release_capacity(data.len())?;
         Poll::Ready(Some(Ok(data)))
     }

@@ -1,5 +1,6 @@
-//! Drives `h2` for one connection: runs the handshake, opens a call for each stream, and applies
-//! flow control and keepalive.
+//! Drives `h2` for one connection: runs the handshake, starts a call for each stream that the client opens, and applies flow control and keepalive.
+//!
+//! A time slice is one poll of the connection's task, and a tick is its periodic check for slow and dead clients. To narrow the streams is to reduce their initial flow-control window. A stall means that requests which wait for memory have filled a proxy's buffer, and block the connection's other calls. `windows.rs` decides on both.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -43,6 +44,7 @@ pub(in crate::rpc::client_port) struct Http2Transport {
 }
 
 impl Http2Transport {
+    /// Configures `h2` with the limits, and runs the HTTP/2 handshake on `socket`.
     pub(in crate::rpc::client_port) async fn handshake(
         socket: &Rc<RefCell<CorkedSocket>>,
         limits: &ClientLimits,
@@ -55,8 +57,7 @@ impl Http2Transport {
         let mut handshake = server::Builder::new()
             .initial_window_size(H2_WINDOW_BYTES)
             .initial_connection_window_size(windows.connection_bytes())
-            // Make the budget so large that all streams can fill their windows with tiny DATA
-            // frames.
+            // `h2` limits the overhead of small DATA frames. Make that limit so large that all streams can fill their windows with tiny frames.
             .data_frame_budget(stream_window_bytes as usize * max_streams as usize)
             .max_concurrent_reset_streams(MAX_RESET_STREAMS)
             // `h2` must not remember a reset stream for longer than `resets.rs` does, which is at
@@ -108,9 +109,7 @@ impl Http2Transport {
     /// Call this only while a call is open, so that the frame precedes the call's response. nginx
     /// closes a connection on which a frame arrives between two calls.
     fn narrow_streams(&mut self, cx: &mut Context<'_>) {
-        // This call only makes `h2` send SETTINGS; the real window size is patched in on the way
-        // out. It fails until the first SETTINGS are acknowledged, and a later time slice then
-        // tries again.
+        // This call only makes `h2` send SETTINGS; `window_updates.rs` puts the real window size into the frame. The call fails until the first SETTINGS are acknowledged, and a later poll of the connection then tries again.
         if self.windows.is_narrowing() && self.h2.set_initial_window_size(H2_WINDOW_BYTES).is_ok() {
             self.windows.narrow();
             let socket = self.socket.borrow();

@@ -12,8 +12,7 @@
 //!  our own WINDOW_UPDATE ----------- between two frames of h2 ------> send buffer
 //! ```
 //!
-//! The responses to DATA frames that are dropped before `h2` reads them are inserted in the same
-//! way.
+//! `headers.rs` drops DATA on streams that the client has reset, before `h2` reads it. The RST_STREAM and WINDOW_UPDATE frames that answer such DATA are inserted in the same way.
 
 use bytes::{BufMut, BytesMut};
 use h2::Reason;
@@ -29,8 +28,9 @@ pub(super) const H2_WINDOW_BYTES: u32 = 1 << 30;
 /// The maximum number of frames held back until the client acknowledges the server's first
 /// SETTINGS. Beyond that, they are sent anyway, which bounds the queue.
 const MAX_HELD_UPDATES: usize = 1024;
-/// The size of one entry of a SETTINGS frame, and the identifier of SETTINGS_INITIAL_WINDOW_SIZE.
+/// The size of one entry of a SETTINGS frame.
 const SETTING_BYTES: usize = 6;
+/// The identifier of SETTINGS_INITIAL_WINDOW_SIZE, with which its entry begins.
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 
 /// Queues the server's own WINDOW_UPDATE frames, and corrects the flow-control frames that `h2`

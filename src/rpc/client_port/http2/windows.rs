@@ -1,23 +1,20 @@
 //! Chooses the HTTP/2 flow-control windows, which limit how many bytes a client may send. This
 //! module has no I/O and no clock.
 //!
-//! A large request must be admitted by the request budget. While it waits, its bytes should stay in
-//! the client, so the server withholds window:
+//! A large request must be admitted, which means that it acquires its size from the request budget, a memory limit that clients share. The bytes that arrive before that are charged to a second limit, the buffer budget. They should stay in the client instead, so the server withholds window. A burst is many large requests at once, an executor is a thread that serves connections, and a tick is a connection's periodic check, by default every 5 s.
 //!
 //! | part | rule | without it |
 //! |---|---|---|
 //! | [`StreamWindow`] | An admitted message gets window for all its remaining bytes. | A large request takes one round trip per window. |
 //! | [`ConnectionWindows`] | Streams begin with a wide window of 65,535 bytes, which is narrowed at most once. | The waiting requests of a burst exceed the buffer budget, and are rejected. |
-//! | [`StallDetector`] | If waiting requests block admitted ones, no request waits until the burst is over. | A burst through a proxy deadlocks, or is very slow. |
+//! | [`StallDetector`] | If waiting requests block admitted ones, each request is admitted or rejected at once for the rest of the burst. | A burst through a proxy deadlocks, or is very slow. |
 //!
 //! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member
 //! with a memory limit below 1.5 GiB narrows the stream windows to between 5 and 64 KiB. It does so
 //! at a connection's first gRPC call, or when the connection has several incomplete requests and
 //! its executor has over 100.
 //!
-//! A member with little memory can still reject requests in a burst. With a limit of 128 MiB, that
-//! takes 100 connections of plain HTTP/2, several hundred new gRPC connections, or several
-//! pipelines that were idle.
+//! A member with little memory can still reject requests in a burst. With a limit of 128 MiB, that takes 100 connections of plain HTTP/2, several hundred new gRPC connections, or several pipelines (streams that carry many calls) that were idle.
 //!
 //! An HTTP/2 proxy buffers the requests that wait for admission. Once its buffer is full, all calls
 //! of its client stall, even lease renewals. The server detects such a stall after half a second.
@@ -54,8 +51,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// stall. One is not enough, because a client that resumes after a pause acknowledges the ping
 /// before it sends its data.
 const STALL_PINGS: u8 = 2;
-/// The number of ticks for which a detected stall is remembered. The first tick may come
-/// immediately, so two guarantee at least one full tick interval.
+/// The number of the connection's periodic checks (ticks) for which a detected stall is remembered. The first tick may come immediately, so two guarantee at least one full tick interval.
 const STALL_MEMORY_TICKS: u8 = 2;
 
 /// Tracks the window granted to one stream by WINDOW_UPDATE frames, and decides when the next
@@ -106,17 +102,13 @@ enum WindowMode {
 /// the cases: a paused client does not acknowledge them, and a slow link delivers bytes of other
 /// requests before each acknowledgement.
 ///
-/// One waiting request can be enough, because HAProxy reads no frame of a client behind one that it
-/// cannot forward. So after a stall, no request of the connection waits, since each would cause
-/// another stall. That mode ends once a full tick has passed without a burst, because a proxy's
-/// connection lives for days, and a later burst may be small enough to wait.
+/// One waiting request can be enough, because HAProxy stops reading a client's frames at the first one that it cannot forward. So after a stall, each request of the connection is admitted or rejected at once, since any wait would cause another stall. That mode ends once a full tick has passed without a burst, because a proxy's connection lives for days, and a later burst may be small enough to wait.
 #[derive(Default)]
 pub(super) struct StallDetector {
     /// The number of ticks without a burst after which a detected stall is forgotten. Zero if no
     /// stall is remembered.
     stalled_ticks_left: u8,
-    /// The state of the current probe. `None` unless the connection has both waiting and admitted
-    /// requests.
+    /// The state of the ping that tests for a stall. `None` unless the connection has both waiting and admitted requests.
     probe: Option<StallProbe>,
     /// The number of consecutive pings during which no bytes of any large request arrived.
     quiet_ping_count: u8,
@@ -316,8 +308,7 @@ impl StallDetector {
         action
     }
 
-    /// Counts an acknowledged ping. Returns the next probe, or the action that resolves the stall
-    /// once enough pings were quiet.
+    /// Counts an acknowledged ping. `is_quiet` is true if no request bytes arrived while it was outstanding. Returns when the next ping is due, or the action that resolves the stall once [`STALL_PINGS`] consecutive pings were quiet.
     fn on_ping_ack(
         &mut self,
         is_quiet: bool,

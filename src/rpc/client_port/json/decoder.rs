@@ -13,11 +13,12 @@ use crate::service::{CallShape, Error, Method, TxnLimits};
 /// The maximum number of JSON values in a message, per operation that a transaction may have. The
 /// limit is needed because a parsed value takes far more memory than its text.
 const VALUES_PER_OPERATION: usize = 32;
-/// The cost of translating a JSON message, as (cost per byte, fixed cost per message). The unit is
-/// the time to decompress one byte of gzip.
-const TRANSLATION_COST: (usize, usize) = (4, 4 << 10);
+/// The cost of translating one byte of JSON, in units of the time to decompress one byte of gzip. A connection yields to others once it has spent too many such units.
+const TRANSLATION_COST_PER_BYTE: usize = 4;
+/// The fixed cost of translating a message, in the same unit as [`TRANSLATION_COST_PER_BYTE`].
+const TRANSLATION_COST_PER_MESSAGE: usize = 4 << 10;
 
-/// The request decoder for JSON. [`RequestDecoder`](crate::rpc::client::codec::RequestDecoder)
+/// The request decoder for JSON. [`RequestDecoder`](crate::rpc::client_port::codec::RequestDecoder)
 /// documents the methods.
 pub(in crate::rpc::client_port) struct JsonDecoder {
     method: Method,
@@ -50,8 +51,14 @@ impl JsonDecoder {
     ) -> JsonDecoder {
         let content_length =
             headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        let (buffer, scanner) = Default::default();
-        JsonDecoder { method, limits, content_length, message: None, buffer, scanner }
+        JsonDecoder {
+            method,
+            limits,
+            content_length,
+            message: None,
+            buffer: BytesMut::new(),
+            scanner: ObjectScanner::default(),
+        }
     }
 
     pub(in crate::rpc::client_port) fn push(&mut self, data: &[u8]) {
@@ -70,10 +77,11 @@ impl JsonDecoder {
         work_bytes: &mut usize,
     ) -> Result<bool, Error> {
         let is_single_request = self.method.row().shape != CallShape::Duplex;
-        self.check_size(
-            self.content_length.filter(|_| is_single_request).unwrap_or(self.buffer.len()),
-            self.max_json_bytes(),
-        )?;
+        let json_bytes = match self.content_length {
+            Some(body_bytes) if is_single_request => body_bytes,
+            _ => self.buffer.len(),
+        };
+        self.check_size(json_bytes, self.max_json_bytes())?;
 
         if self.message.is_some() || is_single_request && !has_ended {
             return Ok(self.message.is_some());
@@ -88,7 +96,7 @@ impl JsonDecoder {
             return Ok(has_ended);
         };
 
-        *work_bytes += len * TRANSLATION_COST.0 + TRANSLATION_COST.1;
+        *work_bytes += len * TRANSLATION_COST_PER_BYTE + TRANSLATION_COST_PER_MESSAGE;
         let message = translate(self.method, &self.buffer[..len])?;
         self.check_size(message.len(), self.limits.message_bytes())?;
         self.message = Some(message);
@@ -155,8 +163,7 @@ fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
     let text = &mut serde_json::Deserializer::from_slice(json);
     let mut message = DynamicMessage::deserialize_with_options(request.clone(), text, &options);
 
-    // Parsing may have failed on line breaks in base64, so retry without them. In JSON, a line
-    // break within a string needs a backslash.
+    // Parsing may have failed on line breaks in base64, so retry without them. JSON writes a line break within a string with a backslash, so a text without one needs no retry.
     if message.is_err()
         && json.contains(&b'\\')
         && let Ok(mut value) = serde_json::from_slice(json)
@@ -181,7 +188,9 @@ fn strip_base64_line_breaks(value: &mut Value, kind: &Kind) {
             for (name, value) in fields {
                 let field =
                     message.get_field_by_name(name).or(message.get_field_by_json_name(name));
-                field.into_iter().for_each(|field| strip_base64_line_breaks(value, &field.kind()));
+                if let Some(field) = field {
+                    strip_base64_line_breaks(value, &field.kind());
+                }
             }
         }
         _ => {}

@@ -5,10 +5,7 @@
 //! how the service encodes: default values are omitted, the elements of a repeated field are
 //! adjacent, and a large response is divided into parts only between two fields.
 //!
-//! Each message of a stream is sent as one HTTP chunk, because some clients, such as etcd3gw,
-//! decode chunk by chunk. The service holds the budget for all parts of the message meanwhile. Only
-//! a revision that exceeds the event budget takes several chunks, which logs a warning. A failure
-//! in the middle of a message closes the HTTP/1 connection, or resets the HTTP/2 stream.
+//! Each message of a stream is sent as one HTTP chunk, because some clients, such as etcd3gw, decode chunk by chunk. The service (the layer that executes calls) keeps the memory of all parts of the message reserved meanwhile. Only a revision whose events exceed the memory budget for watch events takes several chunks, which logs a warning. A failure in the middle of a message closes the HTTP/1 connection, or resets the HTTP/2 stream.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -194,6 +191,7 @@ impl JsonEncoder {
         written.expect("a string takes any text");
     }
 
+    /// Returns the offset of the next unconverted byte, within all input so far.
     fn position(&self) -> u64 {
         self.pushed_bytes - self.input.len() as u64
     }

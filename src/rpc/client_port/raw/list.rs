@@ -1,8 +1,7 @@
 //! Writes one page of a key listing as JSON. Each item has the same form as a line of
 //! `mokv export`.
 //!
-//! JSON escaping can expand one byte of a value to six, and no budget covers that text. So it is
-//! produced in chunks, only as fast as the client reads.
+//! JSON escaping can expand one byte of a value to six, and that text is not charged to any memory limit. So it is produced in chunks, only as fast as the client reads.
 
 use base64::Engine as _;
 use bytes::Bytes;

@@ -218,7 +218,7 @@ fn respond(result: &KeyResult) -> Response<Bytes> {
 /// Returns the response to a call that has failed.
 pub(super) fn failure(status: &ErrorStatus) -> Response<Bytes> {
     let http_status = match status.reason {
-        // The gRPC codes of these errors would map to 429, which makes clients retry, and to 400.
+        // By their gRPC codes, one of these errors would get 429, which makes clients retry in vain, and the other 400.
         "MESSAGE_TOO_LARGE" | "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
         "USER_EMPTY" | "OLD_AUTH_REVISION" => {
             let message = "send a current token of /v3/auth/authenticate in Authorization, or a password (curl -u)";

@@ -1,10 +1,6 @@
-//! Schedules the connections of one executor so that each client address gets a fair share of its
-//! time.
+//! Schedules the connections of one executor (a thread that runs tasks) so that each client address gets a fair share of its time.
 //!
-//! An executor runs its tasks in the order in which they were woken. A call needs two time slices
-//! of its connection, one for the request and one for the response, so it would wait twice behind
-//! all connections of a busy client. Woken connections therefore wait in a [`FairQueue`], and only
-//! the next few are released to the executor's run queue:
+//! An executor runs its tasks in the order in which they were woken. A call needs two time slices (polls of its connection's task), one for the request and one for the response, so it would wait twice behind all connections of a busy client. Woken connections therefore wait in a [`FairQueue`]. Only the next few are released, which means that their tasks are woken and enter the executor's run queue:
 //!
 //! ```text
 //!   socket, timer, service ── wake ──> FairQueue ── release ──> run queue ──> time slice
@@ -12,13 +8,9 @@
 //!                                          +──── each slice releases the next ────+
 //! ```
 //!
-//! The short run queue also benefits the executor's other tasks, such as the acceptor and the
-//! messages between executors. A time slice is one poll of a connection's task, so handshakes are
-//! scheduled in the same way.
+//! The short run queue also benefits the executor's other tasks, such as the acceptor and the messages between executors. Handshakes run in the connection's task, so they are scheduled in the same way.
 //!
-//! This fairness does not extend to the Raft log: a write still waits behind the writes in the
-//! leader's window (`replica/flow/window.rs`). A smaller window would shorten that wait, but would
-//! cost bulk writers throughput, most of all on slow disks.
+//! This fairness does not extend to the Raft log: a write still waits behind the writes that the leader already has in flight. `replica/flow/window.rs` limits those. A lower limit would shorten that wait, but would cost bulk writers throughput, most of all on slow disks.
 
 mod queue;
 

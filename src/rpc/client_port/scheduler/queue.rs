@@ -1,22 +1,20 @@
-//! Decides the order in which woken connections run: round robin among client addresses, and first
-//! come, first served among the connections of one address. Each run of a connection is a time
-//! slice.
+//! Decides the order in which the woken connections of one executor (a thread that runs tasks) run: round robin among clients, and first come, first served among the connections of one client. A client is one IP address.
 //!
-//! A woken connection is released to the executor's run queue at once if the time slices already
-//! released are expected to take less than [`RELEASE_WINDOW`]. Otherwise its client joins one of
-//! two lanes, much as a flow does in FQ-CoDel (RFC 8290). When a client reaches the front of its
-//! lane, it gets a visit: its connections are released one by one until its quantum is used.
+//! - A *time slice* is one poll of a connection's task. Its *cost* is its expected duration.
+//! - To *release* a connection is to wake its task, which puts it in the executor's run queue. Its position is then fixed. The *release window* is full while the costs of the time slices in the run queue add up to at least [`RELEASE_WINDOW`].
+//! - A *lane* is a queue of clients that have waiting connections. The quiet lane is for clients with short time slices, and the busy lane for the others, much like the new and old flows of FQ-CoDel (RFC 8290).
+//! - A *turn* is a client's entry in a lane. When it reaches the front, the client's connections are released one by one, until none waits or their costs have used up the turn's *quantum* of time.
+//!
+//! A woken connection is released at once unless the release window is full. Otherwise it waits, and its client joins a lane if it is not in one yet:
 //!
 //! ```text
-//!   woken after short slices ──> quiet lane ──> a short visit ──┐
-//!                                    ┌──── connections are left ┘
-//!   woken after long slices ───> busy lane ───> a visit of one quantum ──> again, if connections are left
+//!   woken after short slices ──> quiet lane ──> a turn of QUIET_QUANTUM ──┐
+//!                                    ┌──── if connections still wait ─────┤
+//!                                    v                                    │
+//!   woken after long slices ───> busy lane ───> a turn of QUANTUM ────────┘
 //! ```
 //!
-//! Visits are served in the order in which they joined their lanes, but quiet clients may overtake
-//! busy ones for as long as the last time slice of a busy client took. So a quiet client waits no
-//! longer than in round robin, and usually for no busy client at all, while busy clients keep at
-//! least half of their time.
+//! The turns of both lanes are served in the order in which they were queued, with one exception. After a time slice of a busy client is released, quiet clients may overtake the busy lane until their slices have cost as much as that one. So a quiet client waits no longer than in round robin, and usually for no busy client at all, while busy clients keep at least half of their time.
 //!
 //! The queue deliberately keeps no account of past use. If the client with the least use went
 //! first, a client with a hundred calls per second would wait behind thousands of clients that each
@@ -28,19 +26,15 @@ use std::time::Duration;
 
 use slab::Slab;
 
-/// The limit on the total expected duration of the time slices in the executor's run queue, where
-/// no client can overtake them. It also bounds the batches that a worker sends to the first
-/// executor, so a smaller window costs more wake-ups.
+/// The limit on the total expected duration of the time slices in the executor's run queue, where no client can overtake them.
+///
+/// It also bounds the batches of calls that the other executors send to the first one, which runs the Raft replica. A smaller limit therefore costs more wake-ups.
 pub(super) const RELEASE_WINDOW: Duration = Duration::from_micros(500);
-/// The time for which a client in the busy lane runs before the next client. A long time slice
-/// takes about as long, so a client with many short slices gets as much time as one with a few long
-/// ones.
+/// The length of a client's turn in the busy lane (the queue of clients with long time slices). One long time slice takes about as long, so a client with many short slices gets as much time as one with a few long ones.
 pub(in crate::rpc::client_port) const QUANTUM: Duration = Duration::from_millis(2);
-/// The time for which a client in the quiet lane runs before the next client. It is enough for one
-/// call on each of a few connections.
+/// The length of a client's turn in the quiet lane (the queue of clients with short time slices). It is enough for one call on each of a few connections.
 pub(super) const QUIET_QUANTUM: Duration = Duration::from_micros(500);
-/// The longest expected time slice with which a connection puts its client in the quiet lane.
-/// Longer slices mean many calls, or large ones.
+/// The longest expected time slice that counts as short, so that the connection's client waits in the quiet lane, which may overtake other clients. Longer slices mean many calls, or large ones.
 pub(super) const SHORT_SLICE: Duration = Duration::from_micros(200);
 /// The lower bound of the expected duration of a time slice. It limits the number of connections
 /// released at once, since their next slices may be much longer than expected.
@@ -48,19 +42,17 @@ pub(super) const MIN_SLICE: Duration = Duration::from_micros(20);
 /// The maximum factor by which one measured time slice can raise the expected duration of the next.
 const MAX_GROWTH: u32 = 3;
 
-/// The fair queue of one executor's connections. Each connection has a `T`, in practice its task's
-/// waker. When the connection may run, the queue passes that `T` to the `release` callback of the
-/// current method.
+/// The fair queue of one executor's connections. Each connection has a `T`, in practice its task's waker. The methods that can let a connection run take a `release` callback, and call it with that connection's `T`.
 ///
-/// Invariant: while any connection waits, the release window is full. So at least one released time
-/// slice has yet to begin, and beginning it releases the next connections.
+/// Invariant: while any connection waits, `released_time` is at least [`RELEASE_WINDOW`]. So at least one released time slice has yet to begin, and beginning it releases the next connections. The queue therefore needs no timer.
 pub(super) struct FairQueue<T> {
     connections: Slab<QueuedConnection<T>>,
     clients: Slab<QueuedClient>,
+    /// The key in `clients` of each client address.
     client_keys: BTreeMap<IpAddr, usize>,
-    /// The queued visits of each [`SchedulerLane`]. A client has exactly one visit queued if it has
-    /// waiting connections, and none otherwise.
-    lanes: [VecDeque<LaneVisit>; 2],
+    /// The two queues of clients that wait for their turn, indexed by [`SchedulerLane`]: quiet, then busy. A client is in exactly one of them if it has waiting connections, and in neither otherwise.
+    lanes: [VecDeque<ClientTurn>; 2],
+    /// The sequence number of the most recently queued turn.
     last_ticket: u64,
     /// The total expected duration of the time slices that are released and have not begun.
     released_time: Duration,
@@ -70,6 +62,7 @@ pub(super) struct FairQueue<T> {
 
 struct QueuedConnection<T> {
     task: T,
+    /// The key of the connection's client in `FairQueue::clients`.
     client: usize,
     state: SchedulingState,
     /// The expected duration of the connection's next time slice: a moving average of its previous
@@ -83,7 +76,7 @@ enum SchedulingState {
     Idle,
     /// The connection was woken, and waits in the fair queue.
     Waiting,
-    /// The connection is in the executor's run queue, and uses this much of the release window.
+    /// The connection is in the executor's run queue, and adds this much to `released_time`.
     Released(Duration),
 }
 
@@ -95,21 +88,22 @@ struct QueuedClient {
     waiting: VecDeque<usize>,
 }
 
-/// The queue in which a client waits: `Quiet` if its time slices are short, `Busy` if they are long
-/// or it has used up a quantum.
+/// One of the two queues in which clients wait for their turn to run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SchedulerLane {
+    /// For clients whose time slices are short. They may overtake busy clients for a limited time.
     Quiet,
+    /// For clients whose time slices are long, or whose last turn ended while connections still waited.
     Busy,
 }
 
-/// A client's place in a lane. At the front of the lane, the client's connections are released
-/// until its quantum is used.
-struct LaneVisit {
+/// A client's entry in one of the two queues of waiting clients (the lanes). While the entry is at the front, the client's waiting connections run one after another, until none is left or `remaining` is used up.
+struct ClientTurn {
+    /// The key of the client in `FairQueue::clients`.
     client: usize,
-    /// The sequence number that orders the visits of both lanes by the time at which they joined.
+    /// A sequence number from a counter that both queues share. Of the two clients at their fronts, the one with the lower number has waited longer.
     ticket: u64,
-    /// The part of the quantum that the client has not used yet.
+    /// The run time that the client has left in this turn. It starts at [`QUIET_QUANTUM`] or [`QUANTUM`], and the expected duration of each time slice is subtracted from it.
     remaining: Duration,
 }
 
@@ -171,8 +165,7 @@ impl<T> FairQueue<T> {
             return;
         }
         if self.released_time < RELEASE_WINDOW {
-            // The window is not full, so no connection is waiting, and releasing this one at once
-            // is fair.
+            // The run queue has room, which means that no connection is waiting. So letting this one run at once is fair.
             return release(self.mark_released(key, SchedulerLane::Busy));
         }
 
@@ -186,13 +179,9 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Returns true if the connection may run now, and releases the next connections. A connection
-    /// that is polled without having been released, for example on eviction, runs and keeps its
-    /// place in the queue.
+    /// Returns true if the connection may run now, and then refills the executor's run queue with waiting connections. A connection that is polled without having been released to the run queue, for example on eviction, may run too, and keeps its place in the fair queue.
     ///
-    /// The executor polls for I/O between two time slices, when the next one is already released.
-    /// So before a long slice, this releases the quiet clients that were woken meanwhile, releases
-    /// the connection again behind them, and returns false.
+    /// Returns false if the connection must let quiet clients (those with short time slices) go first. The executor polls for I/O between two time slices, when the next slice is already in the run queue. If that slice is long, the quiet clients that the I/O has woken would wait for all of it. So they are released, and the connection is released again behind them.
     pub(super) fn begin_time_slice(&mut self, key: usize, mut release: impl FnMut(&T)) -> bool {
         let SchedulingState::Released(cost) = self.connections[key].state else { return true };
         if cost >= RELEASE_WINDOW && self.quiet_may_overtake() {
@@ -210,9 +199,7 @@ impl<T> FairQueue<T> {
 
     /// Updates the expected duration of a connection's time slices with a measured one.
     ///
-    /// The measurement includes any time for which the kernel ran another thread. One such outlier
-    /// must not move a quiet client to the busy lane, or let other clients overtake it for that
-    /// long, so the growth per slice is limited.
+    /// The measurement includes any time for which the kernel ran another thread. One such outlier must not make a quiet client count as busy, or let other clients overtake it for that long, so the growth per slice is limited.
     pub(super) fn end_time_slice(&mut self, key: usize, duration: Duration) {
         let connection = &mut self.connections[key];
         let average = (connection.cost + duration) / 2;
@@ -224,8 +211,7 @@ impl<T> FairQueue<T> {
         self.clients.len() > 1 && self.next_lane().is_some()
     }
 
-    /// Frees `cost` of the release window, and releases waiting connections until the window is
-    /// full again.
+    /// Subtracts `cost`, the expected duration of a time slice that has left the run queue, from `released_time`. Then releases waiting connections until [`RELEASE_WINDOW`] is reached again.
     fn refill_window(&mut self, cost: Duration, mut release: impl FnMut(&T)) {
         self.released_time -= cost;
         while self.released_time < RELEASE_WINDOW
@@ -241,8 +227,7 @@ impl<T> FairQueue<T> {
         let connection = &mut self.connections[key];
         connection.state = SchedulingState::Released(connection.cost);
         self.released_time += connection.cost;
-        // A busy client's slice earns quiet clients as much time to overtake, and their slices use
-        // that time up.
+        // After a busy client's time slice, quiet clients may overtake the next busy client for as long as that slice takes. Each of their own slices uses up part of that time.
         self.overtake_budget = match lane {
             SchedulerLane::Quiet => self.overtake_budget.saturating_sub(connection.cost),
             SchedulerLane::Busy => connection.cost,
@@ -250,7 +235,7 @@ impl<T> FairQueue<T> {
         &connection.task
     }
 
-    /// Returns the lane to serve next, or `None` if no connection waits.
+    /// Returns the lane (the queue of quiet or of busy clients) whose first client runs next, or `None` if no connection waits.
     fn next_lane(&self) -> Option<SchedulerLane> {
         match self.lanes.each_ref().map(VecDeque::front) {
             [None, None] => None,
@@ -271,40 +256,38 @@ impl<T> FairQueue<T> {
     /// Dequeues the next connection of the first client in `lane`, and marks it as released.
     /// Returns its task, which the caller must pass to the `release` callback.
     fn pop(&mut self, lane: SchedulerLane) -> &T {
-        let visits = &mut self.lanes[lane as usize];
-        let visit = visits.front_mut().expect("the lane has the next turn");
-        let waiting = &mut self.clients[visit.client].waiting;
+        let turns = &mut self.lanes[lane as usize];
+        let turn = turns.front_mut().expect("the lane has the next turn");
+        let waiting = &mut self.clients[turn.client].waiting;
         let key = waiting.pop_front().expect("a client with a visit has waiting connections");
 
         let cost = self.connections[key].cost;
-        visit.remaining = visit.remaining.saturating_sub(cost);
+        turn.remaining = turn.remaining.saturating_sub(cost);
 
-        // A time slice cannot be preempted, so the visit ends with the slice that brings it closest
-        // to its quantum. A client that still has waiting connections then moves to the back of the
-        // busy lane.
+        // A time slice cannot be preempted, so the client's turn ends with the slice that brings `remaining` closest to zero, assuming that the next slice costs as much as this one. A client that still has waiting connections then queues again, behind the busy clients.
         if waiting.is_empty() {
-            visits.pop_front();
-        } else if let Some(ended) = visits.pop_front_if(|visit| visit.remaining < cost / 2) {
+            turns.pop_front();
+        } else if let Some(ended) = turns.pop_front_if(|turn| turn.remaining < cost / 2) {
             self.join_lane(SchedulerLane::Busy, ended.client);
         }
         self.mark_released(key, lane)
     }
 
-    /// Queues a client at the back of a lane, with a full quantum.
+    /// Queues a client at the back of `lane`, with the full run time that a turn in that lane gets.
     fn join_lane(&mut self, lane: SchedulerLane, client: usize) {
         let remaining = match lane {
             SchedulerLane::Quiet => QUIET_QUANTUM,
             SchedulerLane::Busy => QUANTUM,
         };
         self.last_ticket += 1;
-        self.lanes[lane as usize].push_back(LaneVisit {
+        self.lanes[lane as usize].push_back(ClientTurn {
             client,
             ticket: self.last_ticket,
             remaining,
         });
     }
 
-    /// Removes a waiting connection from the queue, and removes its client from the lanes if no
+    /// Removes a waiting connection from the queue, and removes its client from the queues of waiting clients if no
     /// other connection of the client waits.
     ///
     /// The searches begin at the back, because a connection that ends has often just woken itself
@@ -317,9 +300,9 @@ impl<T> FairQueue<T> {
             return;
         }
 
-        for visits in &mut self.lanes {
-            if let Some(position) = visits.iter().rposition(|visit| visit.client == client) {
-                visits.remove(position);
+        for turns in &mut self.lanes {
+            if let Some(position) = turns.iter().rposition(|turn| turn.client == client) {
+                turns.remove(position);
             }
         }
     }

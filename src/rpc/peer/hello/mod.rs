@@ -20,6 +20,8 @@
 //! The magic and version of a hello, and the whole response, have the same layout in every protocol
 //! version. So two servers of different versions can report the mismatch. The only longer response
 //! is the rejection [`Fenced`](HandshakeRejection::Fenced), which a [`PredecessorLog`] follows.
+//!
+//! A link is a connection that carries Raft messages. The store format is the version of the replicated data. A forced recovery creates a new cluster from the data of one member, its predecessor. Members of the old cluster are then fenced: their dials are rejected with the notice that their cluster has been replaced.
 
 use bytes::{Buf, BufMut, BytesMut};
 use strum::VariantArray;
@@ -30,9 +32,7 @@ use crate::types::{ClusterId, ForeignDial, NodeId, PredecessorLog, StoreFormat, 
 /// The version of the peer protocol, which includes the messages of Raft and gossip.
 pub(super) const PROTOCOL_VERSION: u16 = 1;
 
-/// The protocol version in the response to a peer whose release is too old to support
-/// [`StoreFormat::AUTOMATIC`]. The old server then logs a version mismatch, which is
-/// understandable. It would log a new rejection code only as unknown.
+/// The protocol version in the response to a peer whose release is too old to support [`StoreFormat::AUTOMATIC`]. It differs from the real version on purpose, so that the old server logs a version mismatch, which an operator understands. The old server would log a new rejection code only as unknown.
 pub(super) const VERSION_FOR_OUTDATED: u16 = 2;
 
 /// The longest body of a hello or a response in any version, in bytes.
@@ -41,6 +41,8 @@ pub(super) const MAX_HELLO_BYTES: usize = 256;
 /// The bytes "MOKV", which distinguish peers from other programs.
 const MAGIC: u32 = u32::from_le_bytes(*b"MOKV");
 
+/// The length of the magic and the version, with which both the hello and the response begin.
+const PREAMBLE_BYTES: usize = 6;
 const HELLO_BYTES: usize = 32;
 const RESPONSE_BYTES: usize = 24;
 
@@ -62,9 +64,7 @@ impl ConnectionPurpose {
     /// Returns whether a peer whose latest store format is `latest_format` is too old for this kind
     /// of connection.
     ///
-    /// Only links are rejected. If push-pulls were rejected too, this server would look unreachable
-    /// to the old peer, whose recovery or bootstrap could then create a second cluster beside this
-    /// one.
+    /// Only links, which carry Raft messages, are rejected. If gossip's state exchanges were rejected too, this server would look unreachable to the old peer, whose recovery or bootstrap could then create a second cluster beside this one.
     pub(super) fn is_too_old(self, latest_format: StoreFormat) -> bool {
         matches!(self, ConnectionPurpose::Link | ConnectionPurpose::UrgentLink)
             && latest_format < StoreFormat::AUTOMATIC
@@ -165,7 +165,7 @@ impl PeerHello {
         if version != PROTOCOL_VERSION {
             return Err(HelloError::Version(version));
         }
-        if bytes.len() != HELLO_BYTES - 6 {
+        if bytes.len() != HELLO_BYTES - PREAMBLE_BYTES {
             return Err(HelloError::Malformed);
         }
 
@@ -219,9 +219,10 @@ impl PeerHello {
         ours: Option<ClusterId>,
         host: String,
     ) -> Option<ForeignDial> {
-        let cluster = self
-            .cluster
-            .filter(|theirs| Some(*theirs) != ours && self.purpose == ConnectionPurpose::Link)?;
+        let cluster = self.cluster?;
+        if Some(cluster) == ours || self.purpose != ConnectionPurpose::Link {
+            return None;
+        }
         Some(ForeignDial { cluster, from: self.from, to: self.to?, host })
     }
 }
@@ -234,7 +235,9 @@ impl HelloResponse {
         out.put_u8(self.latest_format.0);
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
         out.put_u64_le(self.node.0);
-        self.predecessor.inspect(|predecessor| out.put_slice(&predecessor.to_bytes()));
+        if let Some(predecessor) = self.predecessor {
+            out.put_slice(&predecessor.to_bytes());
+        }
     }
 
     /// Decodes the body of the acceptor's first frame, which may be of any version.
@@ -243,7 +246,7 @@ impl HelloResponse {
     /// When the frame is not a valid response.
     pub(super) fn decode(mut bytes: &[u8]) -> Result<HelloResponse, HelloError> {
         let version = decode_preamble(&mut bytes)?;
-        if bytes.len() < RESPONSE_BYTES - 6 {
+        if bytes.len() < RESPONSE_BYTES - PREAMBLE_BYTES {
             return Err(HelloError::Malformed);
         }
 
@@ -300,7 +303,7 @@ impl HelloResponse {
 
 /// Reads magic and version, and returns the version.
 fn decode_preamble(bytes: &mut &[u8]) -> Result<u16, HelloError> {
-    if bytes.len() < 6 || bytes.get_u32_le() != MAGIC {
+    if bytes.len() < PREAMBLE_BYTES || bytes.get_u32_le() != MAGIC {
         return Err(HelloError::Malformed);
     }
     Ok(bytes.get_u16_le())
