@@ -1,5 +1,7 @@
 //! Defines the interface between the membership code and the rest of the replica: the state that it
 //! may access, and the effects that it may request.
+//!
+//! Each call of `ClusterMembership` receives a `MembershipContext`. The call sends messages and logs events through `output`. For anything else that it cannot do itself, it pushes a `MembershipEffect`, which the replica executes afterwards.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +31,7 @@ pub(crate) struct MembershipContext<'a, R> {
     pub(crate) cluster: Option<ClusterId>,
     /// The last configuration that was applied, and thus committed.
     pub(crate) applied: &'a Configuration,
-    /// The format of the store.
+    /// The format version of the store, which determines the commands that the store can apply.
     pub(crate) format: StoreFormat,
     /// Access control is on in the store.
     pub(crate) has_access_control: bool,
@@ -74,12 +76,9 @@ impl<R> MembershipContext<'_, R> {
         self.leadership.is_local()
     }
 
-    /// Returns whether this server has copied enough from the cluster that its quarantined files
-    /// can be deleted.
+    /// Returns whether this server has copied enough from the cluster that it can delete its quarantined files: the old data that it set aside when it restarted under a new id.
     ///
-    /// It must have caught up and be a voter: a learner's data counts for no quorum, so the cluster
-    /// may still need those files. A non-voter only has to catch up, because it never becomes a
-    /// voter, and could not be used for a forced recovery while it is healing.
+    /// The server must have caught up and be a voter: a learner's data counts for no quorum, so the cluster may still need those files. A non-voter only has to catch up. It never becomes a voter, so it would otherwise count as healing forever, and a forced recovery cannot run on a healing server.
     pub(super) fn has_finished_copying(&self) -> bool {
         let is_non_voter = self.peers.is_non_voter(self.id(), self.applied);
         self.has_caught_up && (self.applied.voters.contains(&self.id()) || is_non_voter)
@@ -116,7 +115,7 @@ impl<R> MembershipContext<'_, R> {
         })
     }
 
-    /// Returns whether servers that the leader does not expect may join.
+    /// Returns whether the leader admits servers that it does not know by name or address. A member receives all keys, so access control closes this gate unless `open_joins` is set.
     fn gate(&self) -> JoinGate {
         if self.config.settings.membership.open_joins {
             JoinGate::Open

@@ -1,20 +1,14 @@
-//! Chooses the servers that a member dials, and sends them its peer info.
+//! Chooses the servers that a member dials, and sends them its *peer info*: the message that describes its URLs, settings and health.
 //!
-//! A server is at an *unconfirmed address* if it has started at an address that its Raft
-//! configuration does not list for it. It may be running on a copy of another member's data
-//! directory, and a copy must not reach the original's peers. So it dials only the servers that
-//! gossip has found, and those that have dialed it. Until its move is confirmed, it also does not
-//! list the other members to its clients, which would go on to call them. The leader records new
-//! addresses only once every member has responded, because the servers that have found each other
-//! might all be copies.
+//! A *seed* is a configured address at which a server looks for its cluster. A member's *logged address* is the one that the Raft configuration lists for it. A *copy* is a server that runs on a copy of the data directory of a member, the *original*, and so has the same node id.
+//!
+//! A server is at an *unconfirmed address* if it has started at another address than its logged one. It may be a copy, and a copy must not reach the original's peers. So it dials only the servers that gossip has found, and those that have dialed it. Until its move is confirmed, it also does not list the other members to its clients, which would go on to call them. A leader that has moved records new addresses only once every member has responded, because the servers that have found each other might all be copies.
 //!
 //! A cluster's only member needs no seeds to move, and neither does one whose host name gets a new
 //! IP address. With `confirm-moves: false` no member needs them, and a copy can take the place of
 //! its original.
 //!
-//! If one of its seeds is another member of its configuration, the server would reach the members
-//! anyway. So while that seed is down, the other members serve as extra seeds. The server tries its
-//! own former address first: if the original is still running there, the copy detects it and stops.
+//! If one of a moved server's seeds is another member of its configuration, the server would reach the members anyway. So while that seed is down, the other members serve as extra seeds. The server tries its own former address first: if the original is still running there, the copy detects it and stops.
 //!
 //! A copy may also keep the address of its original, if it listens on all interfaces. A member
 //! behind NAT looks the same, and so does one whose host name does not reveal its address. Such a
@@ -55,9 +49,7 @@ impl DialPolicy {
         }
     }
 
-    /// Lifts the dial restriction if `request` proves that this server's address in the
-    /// configuration leads here. That is the case for a removal query of another member, which is
-    /// sent to that address.
+    /// Lifts the dial restriction if `request` proves that this server's address in the Raft configuration leads here, and not to another machine with the same data. Another member's query whether it was removed is such a proof, because that query is sent to the addresses in the configuration.
     pub(super) fn handle_request<R>(
         &mut self,
         request: &DiscoveryRequest,
@@ -71,11 +63,9 @@ impl DialPolicy {
         }
     }
 
-    /// Returns whether this server may still be a copy that runs separately from the real members.
+    /// Returns whether this server may still be running on a copy of a member's data directory, separately from the real members.
     ///
-    /// That ends once the configuration has this server's address and the address is known to lead
-    /// here, because a leader that may itself be a copy records no addresses. It also ends once
-    /// this server is connected to a member that has not moved.
+    /// The doubt ends once the configuration has this server's address and that address is known to lead here. That is proof enough, because a leader that may itself be a copy records no new addresses. The doubt also ends once this server is connected to a member that has not moved.
     pub(crate) fn is_unconfirmed(
         self,
         configuration: &Configuration,
@@ -85,7 +75,10 @@ impl DialPolicy {
         let own = &config.gossip.identity;
         let members = &configuration.members;
         let is_restricted = self == DialPolicy::Unconfirmed && members.len() > 1;
-        let Some(logged) = members.get(&own.id).filter(|_| is_restricted) else { return false };
+        if !is_restricted {
+        return false;
+        }
+        let Some(logged) = members.get(&own.id) else { return false };
 
         let leads_here = config.start.address_locality == AddressLocality::Local
             || peers.is_dialed(configuration);
@@ -142,8 +135,7 @@ impl DialPolicy {
             }
         }
 
-        // Use the addresses that `MemberUpdate` has set, unless this server may be a copy. They
-        // lead to real members too, which a copy must not reach.
+        // Use the addresses that `MemberUpdate` has set, unless this server may run on a copied data directory. Those addresses lead to the real members, which a copy must not reach.
         let may_be_copy = self.is_unconfirmed(configuration, cx.config, cx.peers);
         let member_entries = configuration.member_list.entries.iter();
         let updated = member_entries.filter(|member_entry| {
@@ -172,8 +164,7 @@ impl DialPolicy {
 
     /// Sends this server's peer info to `peer`, once the links in both directions are up.
     pub(crate) fn send_peer_info<R>(self, peer: NodeId, cx: &mut MembershipContext<'_, R>) {
-        // A server at an unconfirmed address does not wait for the incoming link. Without its peer
-        // info, another copy could take it for the original, and dial the original's address.
+        // A server that has moved sends its peer info without waiting for the incoming link. Both servers may run on copied data directories. Without the peer info, `peer` could take this server for the original member, and dial the original's address.
         let is_due = self == DialPolicy::Unconfirmed || cx.peers.format_of(peer).is_some();
         if cx.peers.is_link_up(peer) && is_due {
             cx.output.send(peer, PeerMessage::PeerInfo(cx.peers.own_info.clone()));
@@ -184,8 +175,7 @@ impl DialPolicy {
 /// Returns whether a configured seed leads to the address of another member in the Raft
 /// configuration. Requests DNS lookups if needed.
 ///
-/// Addresses set by `MemberUpdate` do not count, because a group of copies may have set them for
-/// each other.
+/// Addresses set by `MemberUpdate` do not count, because servers that run on copied data directories may have set them for each other.
 fn has_member_as_seed<R>(cx: &mut MembershipContext<'_, R>) -> bool {
     let own = &cx.config.gossip.identity;
     let seeds = &cx.config.settings.start_join_addrs;
@@ -210,9 +200,7 @@ fn has_member_as_seed<R>(cx: &mut MembershipContext<'_, R>) -> bool {
 /// Returns whether a member is dialed at the address from `MemberUpdate`, rather than the one that
 /// it advertises.
 ///
-/// The update must not cut off a member that still responds at its old address. But a member that
-/// has moved with its old flags refutes every gossip suspicion and may never count as dead, so a
-/// suspicion is enough to switch while no link is up.
+/// The update must not cut off a member that still responds at its old address. But a member that has moved and still advertises its old address refutes every gossip suspicion, and so may never count as dead. While no link is up, a suspicion is therefore enough to switch to `updated`.
 fn dials_updated(updated: &str, state: Option<GossipState>, connected_addr: Option<&str>) -> bool {
     match connected_addr {
         Some(addr) => addr == updated || !state.is_some_and(GossipState::is_live),

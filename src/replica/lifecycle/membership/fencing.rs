@@ -1,6 +1,8 @@
 //! Fences the members of a cluster that a forced recovery has replaced, so that the old cluster
 //! cannot keep serving beside the new one.
 //!
+//! A *forced recovery* turns one member into a new cluster after the majority was lost. The new cluster records the old one as its *predecessor*. To *fence* a member of the old cluster is to tell it about the recovery, so that it stops. A *seed* is a configured address at which a server looks for its cluster.
+//!
 //! ```text
 //!   former member                                the recovered member, at its old address
 //!        ├── hello: old cluster, old node id ──> finds both in `MemberList::predecessors`
@@ -26,8 +28,7 @@ use crate::types::{
     ServerDescription, SuccessorCluster, Term,
 };
 
-/// The minimum time allowed for the first dial of a non-voter, including TLS. A forced recovery may
-/// have run on it, and it may be on another continent.
+/// The minimum time for which elections wait for the first dial of a non-voter, including the TLS handshake. The dial must end first because a forced recovery may have run on that non-voter, and it needs this long because the non-voter may be on another continent.
 const STANDBY_DIAL_MS: u64 = 1_200;
 
 /// Tracks whether a forced recovery has replaced this server's cluster, and keeps the server out of
@@ -38,6 +39,7 @@ pub(crate) struct FencingState {
     undialed: BTreeSet<NodeId>,
     /// The first dials have begun, and the deadline for them is set.
     is_dialing: bool,
+    /// This server has learned that its cluster was replaced.
     is_fenced: bool,
 }
 
@@ -53,8 +55,7 @@ impl FencingState {
         FencingState { undialed, ..FencingState::default() }
     }
 
-    /// At the first tick, sets the deadline after which Raft takes part in elections even if some
-    /// dials have not ended. The dials begin only at that tick, which may be long after the start.
+    /// At the first tick, sets the deadline after which Raft takes part in elections even if some members have not been dialed yet. The deadline is not set earlier because the dials begin only at that tick, which may be long after the start.
     pub(crate) fn tick(&mut self, raft: &mut Raft, now_ms: u64) {
         if !std::mem::replace(&mut self.is_dialing, true) && !self.undialed.is_empty() {
             let has_standby = self
@@ -66,8 +67,7 @@ impl FencingState {
         }
     }
 
-    /// Records that a dial of `peer` has ended without fencing this server. After the last such
-    /// dial, Raft may take part in elections.
+    /// Records that a dial of `peer` has ended, and has not shown that this server's cluster was replaced. Once that holds for all members, Raft may take part in elections.
     pub(crate) fn record_dial(&mut self, peer: NodeId, raft: &mut Raft) {
         if self.undialed.remove(&peer) && self.undialed.is_empty() {
             raft.abstain_until(0);
@@ -101,9 +101,7 @@ pub(crate) fn predecessor_for(
 /// Returns whether a member of `cluster` must stop, because the server `other` belongs to a cluster
 /// that has replaced it.
 ///
-/// `other` must be at the address of a current member. An operator may force a removed member just
-/// to read its data, and that member's address may have been reserved again; this must not stop the
-/// cluster.
+/// `other` counts only if it is at the address of a current member; an address that is merely reserved is not enough. An operator may run a forced recovery on a removed member just to read its data, and `MemberAdd` may have reserved that member's address again. Such a recovery must not stop the live cluster.
 pub(crate) fn fences(other: &ServerDescription, cluster: ClusterId, raft: &Raft) -> bool {
     other.as_member().is_some_and(|member| member.replaces.contains(&cluster))
         && raft.configuration().has_member_at(&other.peer_addr)

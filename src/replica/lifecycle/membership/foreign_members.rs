@@ -3,6 +3,8 @@
 //!
 //! A server cannot determine which of two clusters has the authoritative data. So both clusters
 //! keep running, and each reports the other to the operator.
+//!
+//! A *seed* is a configured address at which a server looks for its cluster. A *state request* asks the server at an address for its id, name and cluster. A *forced recovery* replaces a cluster with a new one that is made from a single member.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +16,7 @@ use crate::types::{ClusterId, ForeignDial, MemberList, NodeId, ServerDescription
 /// A foreign member is forgotten after this time without a response. Members poll their seeds at
 /// least every 10 s.
 const EXPIRY_MS: u64 = 25_000;
-/// A foreign member counts as lasting once it has responded for this long. Shorter contact can be
-/// harmless: pods swap addresses, and their DNS records are cached for this long.
+/// A foreign member counts as lasting once it has responded for this long. Shorter contact can be harmless: pods of two clusters may swap IP addresses, and the outdated DNS records stay cached for this long.
 const LASTING_MS: u64 = 30_000;
 /// A member of a replaced cluster should stop after its first dial. If it keeps dialing for this
 /// long, it is reported.
@@ -48,14 +49,15 @@ pub struct ForeignMember {
     restored_over: Option<(NodeId, ClusterId)>,
     first_seen_ms: u64,
     last_seen_ms: u64,
+    /// The earliest time of the next warning about this foreign member.
     warn_at_ms: u64,
 }
 
 impl ForeignContact {
+    /// Returns whether the last contact of this kind with `foreign_member` has not expired yet.
     fn is_current(self, foreign_member: &ForeignMember, now_ms: u64) -> bool {
-        now_ms
-            < foreign_member.last_seen_ms
-                + if self == ForeignContact::Dial { WARNING_DELAY_MS } else { EXPIRY_MS }
+    let expiry_ms = if self == ForeignContact::Dial { WARNING_DELAY_MS } else { EXPIRY_MS };
+    now_ms < foreign_member.last_seen_ms + expiry_ms
     }
 }
 
@@ -83,8 +85,7 @@ impl ForeignMember {
 }
 
 impl ForeignMembers {
-    /// Records a response from `server` if it has data of a cluster other than `own`. `expected` is
-    /// the member that should be at that address. Returns a warning if one is due.
+    /// Records a response from `server` if it has the data of a cluster other than `own`. `expected` is the member of `own` that should have responded at that address, if any. Returns a warning if one is due.
     pub(super) fn record_response(
         &mut self,
         server: &ServerDescription,
@@ -157,6 +158,7 @@ impl ForeignMembers {
         Some(foreign_member)
     }
 
+    /// Returns the foreign members whose contact is of the `wanted` kind and has not expired.
     fn current(
         &self,
         wanted: ForeignContact,
@@ -181,9 +183,7 @@ impl ForeignMembers {
         running.map(|(id, dialer)| (id, &*dialer.addr))
     }
 
-    /// Returns the members whose addresses a restored cluster has taken over, each with the id of
-    /// that cluster. Every failed dial sends a state request to the address, which keeps this
-    /// current.
+    /// Returns the members of this cluster at whose addresses a restored cluster now responds, each with the id of the restored cluster. The result stays up to date because every failed dial of a member sends a state request to its address.
     pub(crate) fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
         let is_steady = |foreign_member: &&ForeignMember| {
             foreign_member.has_lasted(WARNING_DELAY_MS)

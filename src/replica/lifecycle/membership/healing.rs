@@ -12,17 +12,12 @@
 //!   starts empty, catches up, deletes them    replaces the old member by name     (`policy`)
 //! ```
 //!
-//! The commit proves that a healthy majority exists without the corrupt server: the entry was
-//! created after the request, the old member cannot have stored it, and each voter that has stored
-//! it has all earlier entries. The learner in the configuration also shows each later leader that a
-//! member is healing.
+//! The leader grants the request only once the entry that adds the learner is committed. The commit proves that a healthy majority exists without the corrupt server: the entry was created after the request, the corrupt server's old member cannot have stored it, and each voter that has stored it has all earlier entries. The learner in the configuration also shows each later leader that a member is healing.
 //!
 //! The corrupt server runs no replica and writes nothing until the request is granted, so it never
-//! votes based on state that it may have lost. Its requests travel as push-pulls, which need no
-//! cluster.
+//! votes based on state that it may have lost. Its requests travel as *push-pulls*: single request-response exchanges on the peer port, which need no common cluster.
 //!
-//! The corrupt files stay in `damaged-ID/` until the server votes again under its new id. After a
-//! crash, the next start continues the healing.
+//! The server then *quarantines* its corrupt files: it moves them to `damaged-ID/`, where they stay until it votes again under its new id. After a crash, the next start continues the healing.
 
 use super::context::{MembershipContext, MembershipEffect};
 use super::leave::LeaveTracker;
@@ -65,8 +60,7 @@ pub(crate) fn reply<R>(
     Some(HealReply { answer: answer.into(), reason, cluster: cluster.0, members })
 }
 
-/// Returns whether the requester's corrupt files contain only data of this cluster. If they no
-/// longer name a cluster, the old node id decides, or else the requester's name and address.
+/// Returns whether the requester's corrupt files contain no data of another cluster than this one. If the cluster id in those files is unreadable, the requester's old node id must be that of a current or removed member. If that is unreadable too, a member must have the requester's name and address.
 fn has_data_of(request: &HealRequest, cluster: ClusterId, configuration: &Configuration) -> bool {
     match (request.cluster, request.old_node.map(NodeId)) {
         (Some(named), _) => named == 0 || named == cluster.0,
@@ -79,7 +73,7 @@ fn has_data_of(request: &HealRequest, cluster: ClusterId, configuration: &Config
 }
 
 /// Decides on a heal request, and proposes the requester as a learner once that is safe. Only the
-/// leader can grant a request.
+/// leader can grant a request. Returns the decision, and a reason for the requester to log.
 fn decide<R>(
     request: &HealRequest,
     source: HealSource,
@@ -109,6 +103,7 @@ fn decide<R>(
     match admitted {
         Err(rejection @ MembershipRejection::RemovedByApi) => return rejection.to_heal_answer(),
         _ if cx.applied.learners.contains(&id) => return (HealDecision::Granted, String::new()),
+        // Wait until this leader has applied its log, or until the entry that adds the learner commits.
         _ if !cx.is_current || has_joined => {}
         Err(rejection) => return rejection.to_heal_answer(),
         Ok(_) if !source.have_hashes_agreed => {

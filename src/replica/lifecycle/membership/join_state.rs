@@ -1,5 +1,7 @@
 //! Tracks a server from its search for a cluster until it is a member, and exchanges that state
 //! with other servers.
+//!
+//! The server polls its *seeds*, the configured addresses of other servers, with *state requests*. Both the request and the response describe their sender: its id, its name, and its cluster or its progress in a bootstrap. To *enter* a cluster is to store the cluster's id on disk. A server that has entered a cluster is *blank* until it has a log entry, a snapshot or a vote.
 
 use std::assert_matches;
 
@@ -54,8 +56,7 @@ enum JoinPhase {
     Entering(Box<ServerDescription>),
     Member {
         cluster: ClusterId,
-        /// The files of this directory's previous server are quarantined, and this server is
-        /// copying the data from the cluster.
+        /// This server has set aside the corrupt files that it had under its previous id, and is copying the data from the cluster.
         is_healing: bool,
         loss: ClusterLossTimer,
     },
@@ -107,8 +108,7 @@ impl JoinState {
         Some(cluster)
     }
 
-    /// Returns whether this server is restored, and has not found a majority for the bootstrap
-    /// within the usual wait.
+    /// Returns whether this server is restored from a backup, and has not found a majority for the bootstrap within the time that it waits for absent servers.
     pub(crate) fn lacks_restore_quorum(&self) -> bool {
         matches!(&self.phase, JoinPhase::Searching(search) if search.lacks_restore_quorum)
     }
@@ -162,9 +162,7 @@ impl JoinState {
 
     /// Returns true, and restarts the timer, if the seeds should be resolved and polled now.
     ///
-    /// That happens often while this server has no data or no live peer, and rarely otherwise. It
-    /// never stops: if all servers restart during a partition, each side finds only its own
-    /// servers, and must find the other side later.
+    /// The seeds are polled often while this server has no data or no live peer, and rarely otherwise. The polling never stops: if all servers restart during a partition, each side finds only its own servers, and must find the other side later.
     pub(super) fn poll_seed_timer(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
         let has_data = self.cluster().is_some() && !is_blank(raft);
         let interval_ms = if !has_data || gossip.is_alone() {
@@ -265,8 +263,7 @@ impl JoinState {
             (JoinPhase::Searching(search), _) => {
                 search.paxos.handle_response(from, Some(&reply), &self.discovery)
             }
-            // This server may not join that cluster. Record it as leaderless, so that a member
-            // without data does not take it for the replacement of its own cluster.
+            // This server may not join the responder's cluster. Record that cluster as leaderless: if this server has no data, it would otherwise abandon its own cluster in favour of that one.
             (_, LifecycleState::Member(other)) if !may_join => other.has_leader = false,
             _ => {}
         }
@@ -397,8 +394,7 @@ impl JoinState {
 /// Returns whether a response comes from `cluster`, or from a cluster that replaced it by a forced
 /// recovery and in which this server's name is free.
 ///
-/// Such a response bypasses the join filter: this server passed it when it entered `cluster`, and
-/// its initial member list may be outdated by now.
+/// Such a response is not checked against this server's initial member list. That check passed when this server entered `cluster`, and the list may be outdated by now.
 fn is_same_or_successor(cluster: ClusterId, reply: &DiscoveryReply) -> bool {
     reply.from.as_member().is_some_and(|member| {
         member.cluster == cluster || member.replaces.contains(&cluster) && !reply.has_duplicate_name
@@ -429,7 +425,8 @@ fn enter<R>(cluster_choice: BootstrappedCluster, cx: &mut MembershipContext<'_, 
 /// the position changes constantly, which would make every response differ from the previous one.
 fn leaderless_log_end(raft: &Raft) -> Option<LogEnd> {
     let last = raft.summary().last;
-    raft.leadership().1.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
+    let (_, leader) = raft.leadership();
+    leader.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
 }
 
 /// Builds the response of a member to a state request: its own description `own`, and what its

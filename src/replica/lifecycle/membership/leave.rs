@@ -4,33 +4,25 @@
 //! Any member accepts an operator's request. A follower checks it against its own view, forwards it
 //! to the leader, and watches for the effect. The leader checks it again, and sends no response.
 //!
+//! # Shutdown
+//!
 //! A server announces its shutdown, so that stopping members do not pass leadership to each other.
 //! It still accepts a transfer that was sent before the announcement arrived, because a rejection
 //! would block writes until the transfer times out. If all voters stop, the leader serves their
 //! last calls, and steps down when it loses its majority.
 //!
-//! The leader notifies the removed servers that gossip finds. A server that the dead-member timeout
-//! has removed restarts as a new server, unless another member takes its name before it is
-//! admitted. It deletes its old files once it has caught up with the same cluster. Any other
-//! removed server stops, and keeps its files. No file records a rejoin, so after a crash the old
-//! files stay.
+//! # After a removal
+//! The leader sends a *removal notice* to the removed servers that gossip finds. The *dead-member timeout* (`dead-server-timeout-ms`) removes members that stay unreachable. A server that was removed in this way *rejoins*: it restarts under a new id, unless another member takes its name before it is admitted. It *quarantines* its old files by moving them to a subdirectory, and deletes them once it has caught up with the same cluster. No file records a rejoin, so after a crash the old files stay. Any other removed server stops, and keeps its files.
 //!
-//! The configuration marks the removals by timeout, not the deliberate ones. Otherwise servers that
-//! an earlier release has removed, without any mark, would rejoin, and that release would not let
-//! the marked servers heal.
+//! The configuration marks the removals by timeout, not the deliberate ones. An earlier release marks no removal at all. If the mark meant "deliberate", the servers that such a release has removed would rejoin, and that release would not let the marked servers recover from corrupt data.
 //!
-//! A machine that boots without its volume starts an empty server, which replaces the member. When
-//! the volume is back, the removed server starts again. It occupies the address of its replacement,
-//! which therefore cannot run. So the removed server exits with a failure, and its supervisor
-//! starts a third server, which becomes the member. But one host name may lead to two machines. If
-//! the replacement keeps responding while the removed server runs, the removed server is on a
-//! retired machine, and stops as usual. If the timeout has removed the replacement meanwhile, the
-//! leader still recognizes this case for as long as gossip remembers the replacement, which is a
-//! day.
+//! # Replacement at the same address
+//! A machine that boots without its volume starts an empty server, which replaces the member. When the volume is back, the removed server starts again. It occupies the address of its replacement, which therefore cannot run. So the removed server exits with a failure, and its supervisor starts a third server, which becomes the member. If the timeout has removed the replacement meanwhile, the leader still recognizes this case for as long as gossip remembers the replacement, which is a day.
 //!
-//! A server at an [unconfirmed address](super::dial_policy) gossips only with its seeds, and the
-//! cluster keeps no address of a removed member. Such a server might never learn of its removal, so
-//! it asks while it lacks a majority:
+//! But one host name may lead to two machines. If the replacement keeps responding while the removed server runs, the removed server is on a retired machine, and stops as usual.
+//!
+//! # Removed servers that have moved
+//! A server at an [unconfirmed address](super::dial_policy), one that the configuration does not list for it, gossips only with its configured seeds. The cluster keeps no address of a removed member. Such a server might never learn of its removal, so it asks while it lacks a majority:
 //!
 //! ```text
 //!   moved server ── request, with its former address ───> each member in its configuration
@@ -60,8 +52,7 @@ use crate::types::{DiscoveryRequest, NodeId, ServerDescription};
 const LEAVE_REQUEST_MS: u64 = 1_000;
 /// The interval at which the leader notifies removed servers that are still running.
 const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
-/// The interval at which a server at an unconfirmed address asks whether it was removed, while it
-/// lacks a majority.
+/// The interval at which a server that has moved to a new address asks whether it was removed, while it reaches no majority.
 const REMOVAL_QUERY_INTERVAL_MS: u64 = 5_000;
 
 /// Tracks the shutdown or removal of this server, and the pending removals of other members.
@@ -77,10 +68,9 @@ pub(crate) struct LeaveTracker {
     /// On the leader: the removed servers whose replacement at the same address also appears to be
     /// alive, and the time when that was first seen.
     beside_replacement_since_ms: BTreeMap<NodeId, u64>,
-    /// On a server at an unconfirmed address: the next time to ask the members whether it was
-    /// removed.
+    /// On a server that has moved to a new address: the next time to ask the members whether it was removed.
     ask_at_ms: u64,
-    /// A member has responded that this server, which is at an unconfirmed address, was removed.
+    /// A member has responded that this server, which has moved to a new address, was removed.
     is_reported_removed: bool,
     /// The former addresses of removed servers that have asked whether they were removed. Each
     /// address is used once as a gossip seed, so that the leader can find and notify the server.
@@ -116,6 +106,7 @@ pub(super) enum RemovalKind {
 }
 
 impl RemovalKind {
+    /// Determines how the removed server `id` was removed, from the configuration and gossip.
     fn of<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> RemovalKind {
         if cx.applied.member_list.was_removed_for_timeout(id) && !has_duplicate_name(id, cx) {
             RemovalKind::TimedOut
@@ -182,10 +173,9 @@ impl LeaveTracker {
         }
     }
 
-    /// Returns the quarantine directories that this server should delete once it has rejoined.
+    /// Returns the directories with this server's data from before its removal, which it should delete once it has rejoined.
     ///
-    /// Returns `None` unless the server is back in the cluster that removed it. A cluster created
-    /// by a forced recovery may lack writes that the quarantined files contain.
+    /// Returns `None` unless the server is back in the cluster that removed it. A cluster created by a forced recovery may lack writes that those directories contain.
     fn outdated_quarantines<R>(&self, cx: &MembershipContext<'_, R>) -> Option<Vec<String>> {
         let rejoin = cx.config.start.rejoins.as_ref()?;
         (cx.cluster == Some(rejoin.cluster) && !self.has_rejoined)
@@ -308,6 +298,7 @@ impl LeaveTracker {
         Ok(false)
     }
 
+    /// Fails if the member `id` cannot be removed without an operator's action. A removal that only has to wait passes.
     fn check_removal<R>(
         &self,
         id: NodeId,
@@ -361,9 +352,7 @@ impl LeaveTracker {
             .filter(|id| cx.applied.has_removed(*id) || is_replaced(*id, cx));
         let earlier = std::mem::take(&mut self.beside_replacement_since_ms);
         for id in Vec::from_iter(removed) {
-            // After a quick restart at the same address, the replacement still appears alive for a
-            // short time. Delay the notice until a later response proves that the replacement
-            // really runs.
+            // If the removed server has restarted at the address of its replacement, the replacement is down but still appears alive for a short time. The kind of notice depends on whether the replacement runs, so delay the notice until a later response proves that it does.
             let seems_alive =
                 |replacement: &NodeId| is_alive(*replacement, cx.gossip, cx.raft, cx.now_ms);
             if let Some(replacement) = replacement_at_same_addr(id, cx).filter(seems_alive) {
@@ -441,8 +430,7 @@ impl LeaveTracker {
 
 /// Removals of servers that have moved to an unconfirmed address.
 impl LeaveTracker {
-    /// Periodically asks the members in the local configuration whether they have removed this
-    /// server. It is at an unconfirmed address, where the leader's removal notice may not reach it.
+    /// Periodically asks the members in the local configuration whether they have removed this server. This server has moved to a new address, where the leader's removal notice may not reach it.
     pub(super) fn ask_if_removed<R>(
         &mut self,
         own: ServerDescription,

@@ -6,9 +6,9 @@
 //!   the member finds the change in its own log, or asks again
 //! ```
 //!
-//! Each server sends its [`PeerInfo`] over every new link, so every member has the URLs of the live
-//! servers. The leader records in the configuration those URLs that cannot be derived from a
-//! member's addresses.
+//! Each server sends its [`PeerInfo`], which includes its URLs, over every new link, so every member has the URLs of the live servers. The leader records in the configuration those URLs that cannot be derived from a member's addresses.
+//!
+//! A *node id* identifies a server in Raft, and a *member id* identifies it in etcd's API. They are equal unless the server took a *reservation*: a member entry that was created for it before it joined, for example by `MemberAdd`.
 
 use std::collections::VecDeque;
 
@@ -95,6 +95,7 @@ impl MemberApiRequests {
         }
     }
 
+    /// Sends `change` to the member `to`, or handles it at once if that is this server.
     fn send<R>(
         &mut self,
         to: NodeId,
@@ -110,7 +111,7 @@ impl MemberApiRequests {
     }
 }
 
-/// Returns the members and the reservations of a configuration, by member id.
+/// Returns etcd's member list for a configuration, sorted by member id. It includes the entries that are reserved for servers that have not joined yet.
 pub(crate) fn member_entries(configuration: &Configuration, peers: &PeerTable) -> Vec<MemberEntry> {
     let Configuration { voters, learners, members, member_list, .. } = configuration;
     let taken = voters.iter().chain(learners).map(|&node| {
@@ -124,8 +125,7 @@ pub(crate) fn member_entries(configuration: &Configuration, peers: &PeerTable) -
             (None, None) => derive_peer_info(&members[&node], &peers.own_info),
         };
 
-        // A member that was added as a voter through `MemberAdd` is listed as a voter even while it
-        // catches up as a learner.
+        // A member that was added as a voter through `MemberAdd` is listed as a voter even while it catches up as a learner. Such a member has a reserved member id, which differs from its node id.
         let id = member_list.member_id(node);
         let is_catching_up = id == node.0 && !voters.contains(&node);
         MemberEntry {

@@ -3,31 +3,31 @@
 //!
 //! ```text
 //!   empty, former member ──┐                                  ┌──> stopping     stays a member
-//!                          ├──> searching ──> member ─────────┼──> removed      quarantines its data; rejoins after a timeout
+//!                          ├──> searching ──> member ─────────┼──> removed      sets its data aside; rejoins if it was removed as dead
 //!   restored ──────────────┘        ^       learner <─> voter └──> fenced       keeps its data, and stops
 //!                                   |          |
 //!                                   +──────────+  without any data, once its cluster is lost
 //! ```
 //!
-//! `startup` decides in which state a server begins. A member may also be healing: it keeps its
-//! corrupt files until it has a new copy of the data. Whether a member votes is part of the Raft
-//! configuration.
+//! `startup` decides in which state a server begins. A member may also be *healing*: it keeps its corrupt files until it has a new copy of the data. Whether a member votes is part of the Raft configuration. A member is *fenced* once it learns that a *forced recovery*, which makes a new cluster from a single member, has replaced its cluster.
 //!
-//! | file | what it does |
+//! A *seed* is a configured address at which a server looks for its cluster. A *state request* asks the server at an address for its id, name and cluster, and works without a common cluster.
+//!
+//! | file or folder | what it does |
 //! |---|---|
 //! | `context.rs` | defines the inputs from the replica, and the effects on it |
-//! | `join_state.rs`, `search.rs` | hold the progress towards membership, and exchange it with other servers |
-//! | `join_decision.rs`, `join_filter.rs`, `lost_cluster.rs` | decide whether a server bootstraps, joins or waits, and when it abandons a lost cluster |
-//! | `discovery.rs`, `poll.rs` | track the seeds and their responses |
-//! | `bootstrap_paxos.rs`, `bootstrap_quorum.rs`, `restore_hash.rs` | let several servers agree on a new cluster |
-//! | `policy.rs`, `admission.rs`, `view.rs`, `standby.rs` | choose the leader's next membership change |
-//! | `expected_servers.rs` | keeps unknown servers out while access control is on |
-//! | `member_api.rs`, `healing.rs`, `leave.rs` | handle requests of etcd's member API, of servers with corrupt data, and of operators |
+//! | `join_state.rs` | holds the progress towards membership, and exchanges it with other servers |
+//! | `join/` | polls the seeds, joins or bootstraps a cluster, and abandons a cluster that has lost its data |
+//! | `reconfiguration/` | chooses the leader's next membership change, and checks that a requested change is safe |
+//! | `member_api.rs` | handles the requests of etcd's member API |
+//! | `healing.rs` | handles the requests of servers with corrupt data |
+//! | `leave.rs` | stops this server, transfers its leadership, and removes members on request |
 //! | `priority.rs` | moves leadership to the preferred voter |
 //! | `warnings.rs` | logs why a server or a membership change has to wait |
 //! | `dial_policy.rs` | chooses the peers to dial |
 //! | `recovery.rs` | decides whether `mokv recover` may force a new cluster |
 //! | `fencing.rs`, `foreign_members.rs` | fence the members of a replaced cluster, and report members of other clusters |
+//! | `tests.rs`, `testing.rs` | hold the unit tests, and their fixtures |
 
 pub(in crate::replica) mod context;
 mod dial_policy;
@@ -84,7 +84,7 @@ pub(crate) struct ClusterMembership {
     /// and they are not expected.
     pub(in crate::replica) unexpected: Vec<u64>,
     priorities: LeaderPriorities,
-    /// The poll of the other members for `mokv recover`, while that command waits for a plan.
+    /// The requests that check the other members before `mokv recover` may force a new cluster. It is set only while that command waits for the result.
     recovery_poll: Option<RecoveryPoll>,
     /// On the leader: logs the conditions that block a membership change.
     blocker_log: BlockerLog,
@@ -117,8 +117,7 @@ impl ClusterMembership {
             recovery_poll: None,
             blocker_log: BlockerLog::default(),
             role_blocker_log: BlockerLog::default(),
-            // Skip the warning with `confirm-joins`. Tools that run with it, such as kubeadm, never
-            // change the settings of their first member.
+            // Skip the warning that `bootstrap` is still set if the server has `confirm-joins`. Tools that run with that setting, such as kubeadm, never change the settings of their first member.
             needs_bootstrap_warning: config.bootstrap() == BootstrapPolicy::Alone
                 && !has_seeds
                 && !config.settings.membership.confirm_joins,
@@ -149,7 +148,7 @@ impl ClusterMembership {
         self.leave_tracker.notify_removed(cx);
         cx.peers.addresses.refresh(cx.output, cx.now_ms);
 
-        let note = role_note(cx.applied, cx.config).filter(|_| cx.is_current);
+        let note = if cx.is_current { role_note(cx.applied, cx.config) } else { None };
         self.role_blocker_log.update(
             Vec::from_iter(note.map(ReplicaEvent::AdviceNote)),
             cx.output,
@@ -162,7 +161,7 @@ impl ClusterMembership {
         }
     }
 
-    /// Asks the driver to resolve the addresses of the seeds and the members, if that is due.
+    /// Requests DNS lookups of the seeds' and the members' addresses, if they are due.
     fn resolve_seeds<R>(&mut self, cx: &mut MembershipContext<'_, R>) {
         if !self.join_state.poll_seed_timer(cx.gossip, cx.raft, cx.now_ms) {
             return;
@@ -236,14 +235,14 @@ impl ClusterMembership {
     pub(in crate::replica) fn handle_message<R>(
         &mut self,
         from: NodeId,
-        handle_message: PeerMessage,
+        message: PeerMessage,
         cx: &mut MembershipContext<'_, R>,
     ) {
         let leads = |term| {
             cx.is_leader() && cx.leadership.term == term && cx.raft.configuration().contains(from)
         };
         let leave_tracker = &mut self.leave_tracker;
-        match handle_message {
+        match message {
             PeerMessage::Leave { is_forced } => leave_tracker.leave_received(from, is_forced, cx),
             PeerMessage::CancelLeave => leave_tracker.cancel_removal(from, cx),
             PeerMessage::Removed => {
@@ -267,6 +266,7 @@ impl ClusterMembership {
                 _ = leave_tracker.remove(id, is_forced, cx)
             }
             PeerMessage::Transfer { term, to } if leads(term) => _ = self.request_transfer(to, cx),
+            // The leader announces an operator's transfer, so that the next leader does not undo it.
             PeerMessage::Transfer { term, .. } if cx.raft.configuration().contains(from) => {
                 self.priorities.pin(term, cx)
             }
@@ -286,8 +286,7 @@ impl ClusterMembership {
         DiscoveryReply { has_removed_requester, ..self.join_state.handle_request(request, cx) }
     }
 
-    /// Handles the response of the server at `from` to a state request. Fences this server if the
-    /// response shows that its cluster was replaced.
+    /// Handles the response of the server at `from` to a state request. Stops this server if the response shows that a forced recovery has replaced its cluster.
     pub(in crate::replica) fn handle_response<R>(
         &mut self,
         from: &str,
@@ -363,8 +362,7 @@ impl ClusterMembership {
         }
     }
 
-    /// Handles a handshake response in which the server at the address of `peer` reports a forced
-    /// recovery. Fences this server if that recovery has replaced its cluster.
+    /// Handles a handshake response in which the server at the address of `peer` reports a forced recovery. Stops this server if that recovery has replaced its cluster.
     pub(in crate::replica) fn handle_fencing_response<R>(
         &mut self,
         peer: NodeId,
@@ -381,6 +379,7 @@ impl ClusterMembership {
         }
     }
 
+    /// Stops this server because a forced recovery has replaced its cluster. Does nothing if the server has no data, was removed, or is already stopping for that reason.
     fn fence<R>(&mut self, cause: &str, cx: &mut MembershipContext<'_, R>) {
         if !self.leave_tracker.has_left() && self.fencing.fence(cx.raft) {
             // Put the shutdown before all queued actions. Queued messages and writes could

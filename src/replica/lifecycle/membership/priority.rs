@@ -5,9 +5,7 @@
 //!   preferred voter ── peer info: wants leadership ──> leader: waits while it stays caught up, and then transfers
 //! ```
 //!
-//! The wait grows with each recent term that the preferred voter has led, so a voter that keeps
-//! failing causes few transfers. Any member may become the next leader, so every member counts
-//! those terms, and every member is notified of an operator's transfer.
+//! A *preferred voter* has a higher priority than the leader, and the wait is its *probation*. The probation grows with each recent term that the voter has led, so a voter that keeps failing causes few transfers. An operator's transfer *pins* the leader: priorities are ignored for a while, so that they do not undo it. Any member may become the next leader, so every member counts those terms, and every member is notified of an operator's transfer.
 
 use std::collections::BTreeMap;
 
@@ -78,8 +76,7 @@ impl LeaderPriorities {
                 && cx.raft.rank_of(*id).health >= LeaderHealth::SlowDisk
         };
 
-        // The probation restarts with a new link, which may mean that the voter has restarted. It
-        // also restarts with a new leader, because the previous leader may have seen a fault.
+        // The time for which a voter must stay healthy starts again with a new link, which may mean that the voter has restarted. It also starts again with a new leader, because the previous leader may have seen a fault.
         let since_ms = |id: NodeId| {
             let known_ms = self.healthy_since_ms.get(&id).copied().unwrap_or(cx.now_ms);
             known_ms.max(cx.peers.linked_ms(id)).max(view.leader_since_ms)
@@ -101,8 +98,7 @@ impl LeaderPriorities {
         };
         let successor = cx.raft.best_successor(has_passed_probation)?;
 
-        // Count the attempt and restart the probation now, so that a failed transfer is not retried
-        // at once.
+        // Count the attempt now, and restart the time for which the successor must stay healthy, so that a failed transfer is not retried at once.
         self.healthy_since_ms.remove(&successor);
         self.count_attempt(successor, cx.now_ms);
         Some(successor)
@@ -113,8 +109,7 @@ impl LeaderPriorities {
         PROBATION_MS[attempts.min(PROBATION_MS.len() - 1)]
     }
 
-    /// Counts a transfer to `id`, or the start of its term. Events within the shortest probation
-    /// count once, so a transfer and the term that follows it are one attempt.
+    /// Counts a transfer to `id`, or the start of its term. Events less than `PROBATION_MS[0]` apart count once, so a transfer and the term that follows it are one attempt.
     fn count_attempt(&mut self, id: NodeId, at_ms: u64) {
         let (count, last_ms) = self.attempts.entry(id).or_insert((1, at_ms));
         if at_ms >= *last_ms + PROBATION_MS[0] {

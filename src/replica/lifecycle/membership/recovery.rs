@@ -1,7 +1,7 @@
-//! Decides whether `mokv recover` may force a new cluster from this member.
+//! Decides whether `mokv recover` may force a new cluster from this member. Such a *forced recovery* makes this member the only voter, after the majority was lost. It must not happen while the old cluster can still work, or while another reachable member has a newer log.
 //!
 //! ```text
-//!   running:   ask the peers ──> RecoveryPlan ──> the operator confirms ──> RecoveryOrder ──> drain
+//!   running:   ask the peers ──> RecoveryPlan ──> the operator confirms ──> RecoveryOrder ──> restart
 //!   starting:  ask them again ──> force, or else run as before
 //! ```
 //!
@@ -150,9 +150,9 @@ impl SurvivorStates {
         let log = MemberLog { cluster: state.cluster.0, node: own.id.0, end };
         compare_logs(log, peers)?;
 
-        let names = |answers: bool| {
+        let names = |is_running: bool| {
             let found =
-                members.iter().filter(|(id, _)| **id != own.id && running.contains(id) == answers);
+                members.iter().filter(|(id, _)| **id != own.id && running.contains(id) == is_running);
             found.map(|(_, member)| member.name.clone()).collect()
         };
         Ok(RecoveryPlan {

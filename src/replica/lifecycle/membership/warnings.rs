@@ -1,5 +1,7 @@
 //! Logs why a server or a membership change has to wait. Conditions that clear within a few seconds
 //! are not logged.
+//!
+//! `PeriodicWarning` repeats why this server has no cluster yet. `BlockerLog` logs each *blocker*, a condition that holds up a membership change, only once.
 
 use std::mem::discriminant;
 

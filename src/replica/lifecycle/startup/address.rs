@@ -1,18 +1,17 @@
 //! Chooses the peer address that a server advertises, from its settings and its stored URLs.
 //!
+//! The *stored URLs* are the server's own peer URLs in its data directory: in the Raft configuration, or in etcd's database. `member update` is the etcdctl command that changes them. The first row that applies wins.
+//!
 //! | the settings | the stored URLs | the server advertises |
 //! |---|---|---|
 //! | have only listeners, and no address to advertise | match a listener | those stored URLs |
 //! | are unchanged since the last `member update` | were set by that update | the stored address |
-//! | differ from etcd's member list | lead to this server at least as surely | the stored address, as after `member update` |
+//! | differ from etcd's member list | lead to this server at least as certainly as the settings do | the stored address, as after `member update` |
 //! | any other | | the address of its settings |
 //!
 //! etcd ignores its `--initial-*` flags after the first start, so they may be missing or outdated.
 //!
-//! A data directory whose address belongs to another machine may be a copy. If `--initial-cluster`
-//! lists no other member, its server waits until a member contacts it at that address, or until
-//! `member update` or DNS gives it an address of its own machine. `--force-new-cluster` keeps the
-//! address.
+//! A data directory whose address belongs to another machine may be a copy of a running member's directory. If `--initial-cluster` lists no other member, its server waits until a member contacts it at that address, or until `member update` or DNS gives it an address of its own machine. `--force-new-cluster` keeps the address.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -58,14 +57,14 @@ pub enum StoredMemberEntry {
 pub struct AdvertisedAddress {
     /// The address that other members dial.
     pub addr: String,
-    /// The peer URLs in this server's peer info. When they change, they replace the URLs in the
-    /// member list.
+    /// The peer URLs that this server reports to the other members. When they change, they replace the URLs in the member list.
     pub urls: Vec<String>,
     /// Whether `addr` belongs to this machine.
     pub locality: AddressLocality,
     /// The URLs for the member list, or `None` if they can be derived from `addr` or from the
     /// settings.
     listed_urls: Option<Vec<String>>,
+    /// How certain it is that `addr` leads to this server.
     reach: AddressReach,
 }
 
@@ -95,8 +94,7 @@ impl StoredMemberEntry {
         ))
     }
 
-    /// Returns whether the entry comes from a Raft configuration that has only addresses other than
-    /// `addr` for this server.
+    /// Returns whether the entry comes from a Raft configuration, and none of the addresses that it has for this server is `addr`.
     pub(super) fn is_elsewhere(&self, addr: &str) -> bool {
         let StoredMemberEntry::Configured(logged, member_entry) = self else { return false };
         logged != addr
@@ -113,9 +111,10 @@ impl PeerSettings {
         stored_entry: Option<&StoredMemberEntry>,
         lookup: LocalIpLookup<'_>,
     ) -> AdvertisedAddress {
-        let stored = stored_entry
-            .filter(|_| self.is_derived)
-            .and_then(|entry| self.choose_from_stored_urls(entry, lookup));
+        let stored = match stored_entry {
+        Some(entry) if self.is_derived => self.choose_from_stored_urls(entry, lookup),
+        _ => None,
+        };
         stored.unwrap_or_else(|| {
             let listed_urls = stored_entry.and_then(|entry| self.overriding_urls(entry, lookup));
             let moved = listed_urls.as_ref().and_then(|peer_urls| {
@@ -221,6 +220,7 @@ impl PeerSettings {
         (overrides && !urls.is_empty() && *urls != self.urls).then(|| urls.clone())
     }
 
+    /// Returns how certain it is that a connection to `addr` arrives at a listener of this server.
     fn reach(&self, addr: &str, lookup: LocalIpLookup<'_>) -> AddressReach {
         let Some((host, port)) = host_and_port(addr) else {
             let is_own = self.socket_files.iter().any(|socket| socket == addr);
@@ -260,9 +260,7 @@ impl AdvertisedAddress {
         self.reach == AddressReach::Here
     }
 
-    /// Returns whether a running server must restart to advertise `next`, because `next` leads to
-    /// this server and the current address does not. That happens when `member update` has caught
-    /// up with a move, or when DNS has done so for a server that `may_be_copy`.
+    /// Returns whether a running server must restart to advertise `next`, because `next` leads to this server and the current address does not. That happens after a move, once `member update` has set the new address. If the server may run on a copied data directory (`may_be_copy`), it also happens once DNS points its unchanged address at this machine.
     #[must_use]
     pub fn needs_restart_for(&self, next: &AdvertisedAddress, may_be_copy: bool) -> bool {
         let differs = self.addr != next.addr || may_be_copy;
@@ -276,12 +274,13 @@ impl AdvertisedAddress {
     }
 }
 
+/// Returns the address that `url` names, if it has one.
 fn address(url: &str) -> Option<String> {
     addresses(&[url.to_owned()]).next()
 }
 
 fn scheme(url: &str) -> &str {
-    url.split_once("://").map_or("", |parts| parts.0)
+    url.split_once("://").map_or("", |(name, _)| name)
 }
 
 /// Returns whether only this machine can dial `addr`.

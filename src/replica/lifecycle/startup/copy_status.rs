@@ -1,17 +1,15 @@
 //! Decides, once per start, whether a data directory may be a copy of another member's. The result
 //! limits which servers this server contacts.
 //!
+//! A copy has the node id of its original, and must not disturb the original's cluster. A directory is `Moved` if its server has another address than its files record, or `Accepted` if `confirm-moves` is off in that case. It is `Unproven` if the address is unchanged but not known to belong to this machine, and the server has no *seeds*: configured addresses of other servers.
+//!
 //! | status | the replica dials | a forced recovery asks | a server with corrupt data asks |
 //! |---|---|---|---|
 //! | `InPlace`, `Accepted` | the members in its configuration | those members | those members |
 //! | `Unproven` | those members, once one has reached it | those members | those members, once one has reached it |
 //! | `Moved` | the servers that gossip finds | only its seeds | those members, with its new address |
 //!
-//! A server with an unproven address still asks the members before a forced recovery, because that
-//! request changes nothing on them. Without it, a member behind NAT could replace a cluster that
-//! works. A heal request does change the membership, and the leader can recognize a copy only by
-//! its address (`lifecycle/membership/reconfiguration/admission.rs`). An unproven copy has the
-//! address of its original, so it must wait.
+//! A server with an unproven address still asks the members before it forces a new cluster, because that request changes nothing on them. Without it, a member behind NAT could replace a cluster that works. A server with corrupt data asks to rejoin under a new id, which does change the membership. The leader can recognize a copy only by its address (`lifecycle/membership/reconfiguration/admission.rs`), and an unproven copy has the address of its original. So such a server must wait until a member has reached it.
 
 use super::address::{AdvertisedAddress, StoredMemberEntry};
 use super::table::StartOptions;

@@ -1,5 +1,7 @@
 //! Reads a data directory, and decides on the next step of a start and on the address to advertise.
 //! A start executes that decision, and `mokv doctor` prints it.
+//!
+//! A *marker file* records one fact for later starts. *Quarantined* files are those of an earlier server in this directory, which were moved into a subdirectory. An *initial member* is one that takes part in the bootstrap of a new cluster.
 
 use std::io;
 
@@ -80,8 +82,7 @@ pub fn next_step(dir: &DataDirScan, options: &StartOptions) -> StartStep {
     legacy::step(dir, options).unwrap_or_else(|| table::next_step(dir, options))
 }
 
-/// Returns this server's member entry from its own files. If they have none, uses the quarantined
-/// files that it is replacing, or etcd's database.
+/// Returns this server's member entry from its own files. If they have none, uses the files that it set aside under its previous id, or etcd's database.
 fn stored_member_entry(
     files: &impl DataDirFiles,
     state: &DataDirScan,
@@ -108,8 +109,7 @@ fn stored_member_entry(
         own.or_else(|| state.awaited_quarantines.iter().find_map(|dir| salvaged(dir)));
     let has_cluster = state.identity.is_some_and(|identity| identity.cluster.is_some());
     if stored_entry.is_none() && has_cluster && state.member_dir == MemberDir::EtcdSubdir {
-        // The server missed the freeze in a migration from etcd, and is not in the new cluster's
-        // configuration yet. Only etcd's database has its address.
+        // The other members have migrated from etcd without this server, so it is not in the new cluster's configuration yet. Only etcd's database has its address.
         return Ok(files.etcd_member()?.map(entry_from_etcd));
     }
     Ok(stored_entry)
@@ -127,14 +127,14 @@ fn entry_from_etcd(EtcdMember { urls, others, .. }: EtcdMember) -> StoredMemberE
 /// the number of voters that etcd lists.
 #[must_use]
 pub fn import_bytes(snapshot_bytes: u64, listed: usize, options: &StartOptions) -> u64 {
+    // A server that bootstraps with others writes its data a second time, once the cluster is chosen.
     let copies = if options.bootstraps_alone(listed) { 1 } else { 2 };
     copies * (snapshot_bytes + options.segment_bytes + BOOTSTRAP_OVERHEAD_BYTES)
 }
 
 /// Checks that there is enough free space to write the restored data in `dir` a second time.
 ///
-/// An initial member must rewrite that data once the cluster is chosen. By then it has voted, and
-/// etcd can no longer start on this directory, so a lack of space must be detected earlier.
+/// A server that bootstraps a cluster with others must rewrite that data once the cluster is chosen. By then it has voted for the new cluster, and etcd can no longer start on this directory. So a lack of space must be detected earlier, while the operator can still return to etcd.
 pub(super) fn check_space(
     files: &impl DataDirFiles,
     dir: &str,

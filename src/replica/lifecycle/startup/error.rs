@@ -1,4 +1,6 @@
 //! Defines the errors that prevent a server from starting, each with its remedy.
+//!
+//! A *forced recovery* makes a new cluster from a single member. The members of the old cluster are then *fenced*: they must not start again. An etcd is *frozen* once `mokv migrate freeze` has stopped its writes. To *salvage* is to save the intact parts of corrupt files as a backup.
 
 use std::{fmt, io};
 
@@ -33,8 +35,7 @@ pub enum StartRemedy {
     RestoreAgain,
     /// Add the member again, and empty its directory.
     Rejoin,
-    /// The member is fenced. Either add it again with an empty directory, or stop the cluster that
-    /// replaced its own and run `mokv resume`.
+    /// A forced recovery has replaced the member's cluster. Either add the member again with an empty directory, or stop the new cluster and run `mokv resume`.
     RejoinOrResume,
     /// Just start again. The rejected `force-new-cluster` is recorded, and the next start ignores
     /// it.
@@ -120,8 +121,7 @@ impl StartError {
     }
 
     pub(super) fn fenced(text: &str) -> StartError {
-        // The marker file is empty if the disk was full when it was written, so fall back to the
-        // general advice.
+        // `text` comes from a file that is empty if the disk was full when it was written. Fall back to the general advice in that case.
         let cause = if text.is_empty() { FENCED_REMEDY } else { text };
         StartError { cause: cause.to_owned(), fix: None, remedy: StartRemedy::RejoinOrResume }
     }
@@ -171,8 +171,7 @@ impl StartError {
         StartError::fenced(&format!("{cause}. {FENCED_REMEDY}"))
     }
 
-    /// Turns this error into one that fences the member. It is used for a directory at a new
-    /// address, which may be a copy and could evict the original member if it ran.
+    /// Turns this error into one that keeps the member from starting until `mokv resume`. It is used for a directory at a new address, which may be a copy and could evict the original member if it ran.
     pub(super) fn into_fenced_copy(self) -> StartError {
         let fix = "This directory may be a copy; if the member has moved here, run `mokv resume`";
         StartError::fenced(&format!("{}. {fix}", self.cause))
@@ -233,7 +232,10 @@ impl From<io::Error> for StartError {
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.cause)?;
-        self.fix.iter().try_for_each(|fix| write!(f, "; {fix}"))
+        if let Some(fix) = &self.fix {
+        write!(f, "; {fix}")?;
+        }
+        Ok(())
     }
 }
 

@@ -1,9 +1,6 @@
-//! Records which of etcd's files a member has imported, so that later starts can detect whether
-//! etcd has written to them since.
+//! Records the *fingerprint* (the checksums) of the etcd files that a member has imported, so that later starts can detect whether etcd has written to them since.
 //!
-//! An etcd data directory is *frozen* if it has the alarm that `mokv migrate freeze` raises. A
-//! database without keys and without a log counts as empty. A member that has missed the freeze
-//! copies the data from the new cluster.
+//! An etcd data directory is *frozen* if it has the alarm that `mokv migrate freeze` raises, which stops all writes. To *thaw* it is to clear that alarm. A database without keys and without a log counts as empty. A member that has missed the freeze copies the data from the new cluster.
 //!
 //! Until a member has voted for the new cluster, etcd can start on its directory again, and be
 //! frozen again later. A member of etcd 3.4 may fail to start after that second freeze; the remedy
@@ -18,15 +15,14 @@ use super::directory::state::DataDirScan;
 use super::directory::switch;
 use super::stage::write_etcd_guard;
 
-/// Returns the contents of the `etcd_import` marker file: the fingerprint of etcd's files in the
-/// directory, or 0 if there are none.
+/// Returns the contents of the marker file `imported`: the fingerprint of etcd's files in the directory, or 0 if there are none.
 pub(super) fn import_record(state: &DataDirScan) -> Vec<u8> {
     state.etcd.map_or("0\n".into(), |etcd| format!("{:016x}\n", etcd.fingerprint).into())
 }
 
 /// Updates the files that relate this member to an etcd in the same data directory.
 ///
-/// For a member in `member/mokv`, restores the guard file that stops etcd from starting, and
+/// For a member in `member/mokv`, writes the guard file that stops etcd from starting, and
 /// renames etcd's outdated database. For a member at the top of the directory, as release 0.3.0
 /// left it, records the fingerprint of etcd's files, so that later starts detect new ones.
 pub(super) fn record_etcd_files(
@@ -34,6 +30,7 @@ pub(super) fn record_etcd_files(
     state: &DataDirScan,
     preferred: MemberDir,
 ) -> io::Result<()> {
+    // An import from a frozen etcd has no cluster yet, so etcd must still be able to start here.
     if state.frozen_import().is_some() {
         return Ok(());
     } else if state.member_dir == MemberDir::EtcdSubdir {

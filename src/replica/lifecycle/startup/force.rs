@@ -1,7 +1,6 @@
-//! Performs a forced recovery: stages the data of one member as the initial state of a new
-//! single-member cluster.
+//! Performs a forced recovery, which turns the data of one member into a new single-member cluster after the majority was lost.
 //!
-//! The cluster and the member get new ids, so the former members cannot join with their logs.
+//! The new files are *staged*: written to a separate folder, from which a later step moves them into place. The old files are kept in a quarantine directory. The cluster and the member get new ids, so the former members cannot join with their logs.
 
 use super::address::AdvertisedAddress;
 use super::directory::files::{DataDirFiles, FolderDisk};
@@ -71,6 +70,7 @@ pub(super) fn stage_backup(
     stage(files, (member_dir, old), member, options)
 }
 
+/// Stages `member` in place of the server `old`, whose files are to be quarantined. A recovery by `force-new-cluster` also records that the setting was used, so that later starts ignore it.
 fn stage(
     files: &mut impl DataDirFiles,
     (member_dir, old): (MemberDir, NodeId),

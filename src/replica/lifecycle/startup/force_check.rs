@@ -1,16 +1,16 @@
 //! Checks, before a forced recovery, that the other members no longer have a working cluster.
 //!
+//! A *forced recovery* makes a new cluster from this member alone. It is requested by the setting `force-new-cluster`, or by `mokv recover`. A member is *fenced* if a file in its directory keeps it from starting until `mokv resume`.
+//!
 //! Every response counts, even if its sender stops responding later. Meanwhile this server responds
 //! as a member, so that servers whose disks were emptied do not bootstrap a new cluster.
 //!
-//! If several members are forced at the same time, the one with the newest log proceeds. The others
-//! wait for its decision, because it may still find that the cluster works. If they had stopped for
-//! good by then, that cluster could lack its majority.
+//! If several members are forced at the same time, the one with the newest log proceeds. The others wait for its decision, because it may still find that the old cluster works. If they had stopped for good by then, the old cluster could lack its majority.
 //!
 //! `mokv recover` has stricter rules, and a member that fails them keeps running in its old cluster
 //! (`membership/recovery.rs`).
 //!
-//! A rejection marks `force-new-cluster` as spent, so that a later restart cannot force a cluster
+//! A rejection marks `force-new-cluster` as spent (later starts ignore it), so that a later restart cannot force a cluster
 //! by surprise. At later starts, a member whose cluster works runs normally. A member is fenced if
 //! a peer was forced, or if the competing member that it waits for is silent for 30 s. A directory
 //! at a new address may be a copy, so it is fenced until `mokv resume` whenever a peer's response
@@ -52,6 +52,7 @@ pub(super) struct ForceCheck {
     /// as its predecessor.
     pub(super) last: PredecessorLog,
     own: ServerDescription,
+    /// The state that this member reports to others. Once the recovery is decided, it lists the member's own cluster as replaced.
     state: JoinedState,
     pub(super) advertised: AdvertisedAddress,
     copy_status: CopyStatus,
@@ -63,7 +64,9 @@ pub(super) struct ForceCheck {
     /// The collected responses, if `mokv recover` has ordered this recovery. `None` for
     /// `force-new-cluster`.
     survivors: Option<SurvivorStates>,
+    /// The error that ends the recovery, if a response has blocked it.
     error: Option<StartError>,
+    /// The end of the polling period, which begins with the first requests.
     end_ms: Option<u64>,
 }
 
@@ -74,12 +77,11 @@ struct CompetingMembers {
     ids: BTreeSet<NodeId>,
     /// The name of the competing member that responded last.
     name: String,
-    /// The time of the first evaluation after that member's response. Their silence is measured
-    /// from here.
+    /// The time of the first call of `poll_error` after that response. The silence of the competing members is measured from here.
     heard_ms: Option<u64>,
 }
 
-/// The state of the address from which another server has sent its state.
+/// Whether the sender of a state is at the address that the cluster has recorded for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SenderAddress {
     Confirmed,
@@ -153,6 +155,7 @@ impl ForceCheck {
         DiscoveryReply::from(self.describe()).into_bytes()
     }
 
+    /// Returns the state requests to send, each with its address. The first call starts the polling period.
     pub(super) fn requests(
         &mut self,
         resolved: &ResolvedSeeds,
@@ -230,8 +233,7 @@ impl ForceCheck {
             return;
         };
 
-        // Never overwrite the finding that the cluster works. It will also make the other members'
-        // forced recoveries fail, so they are no reason to fence this member.
+        // Never overwrite the finding that the cluster works. The other members that attempt a forced recovery will find the same and give up, so their attempts are no reason to keep this member from starting.
         if self
             .error
             .as_ref()
@@ -255,8 +257,7 @@ impl ForceCheck {
             .error
             .take_if(|blocker| is_over || blocker.remedy == StartRemedy::RestartWithoutForce);
         if let Some(error) = error.or_else(|| self.competitors.as_mut()?.poll_error(now_ms)) {
-            // Fence a moved directory even without `confirm-moves`. It may be a copy for a recovery
-            // drill, which must not go on to run as the original member.
+            // Keep a moved directory from starting until `mokv resume`, even without `confirm-moves`. It may be a copy for a recovery drill, which must not go on to run as the original member.
             let has_moved = matches!(self.copy_status, CopyStatus::Moved | CopyStatus::Accepted);
             return Err(if has_moved { error.into_fenced_copy() } else { error });
         }
@@ -267,15 +268,14 @@ impl ForceCheck {
         Ok(())
     }
 
+    /// Returns whether the check has passed, so that the forced recovery proceeds.
     pub(super) fn is_decided(&self) -> bool {
         self.state.replaces.contains(&self.state.cluster)
     }
 }
 
 impl CompetingMembers {
-    /// Returns the error that fences this member, once the competing members have been silent for
-    /// too long. One of them may then be serving a new cluster behind a partition, so this member
-    /// must neither force another cluster nor continue in the old one.
+    /// Returns the error that keeps this member from starting, once the other members that attempt a forced recovery have been silent for too long. One of them may then be serving a new cluster behind a partition, so this member must neither force another cluster nor continue in the old one.
     fn poll_error(&mut self, now_ms: u64) -> Option<StartError> {
         let is_silent = now_ms >= *self.heard_ms.get_or_insert(now_ms) + COMPETITOR_SILENCE_MS;
         let finding = "is being forced too, and has all that this one has";

@@ -1,12 +1,9 @@
-//! Asks the cluster whether a server with corrupt data may *heal*: quarantine its files, and copy
-//! the data from the other members.
+//! Asks the cluster whether a server with corrupt data may *heal*: move its files into a quarantine directory, rejoin under a new id, and copy the data from the other members.
 //!
 //! The corrupt files may be the last copy of the data. So if no leader responds within
 //! `heal-timeout`, the server gives up and changes nothing. Each response that the request is
 //! pending, as while another member heals, restarts that timeout, up to twenty timeouts in all. A
-//! server that has the address of no other member gives up after 2 s. A server that may be a copy
-//! with the address of its original first waits until another server [reaches
-//! it](super::copy_status).
+//! server that has the address of no other member gives up after 2 s. A server whose address is not known to lead to it may run on a copy of another member's directory. It first waits until another server [reaches it](super::copy_status).
 //!
 //! A server that gives up exits with code 1 if it found the corruption at its start, and with 74 if
 //! it found it later. It also exits with 74, and keeps its quarantined files, if the disk fills up
@@ -40,9 +37,9 @@ pub(super) struct HealRequester {
     request: HealRequest,
     /// This server's own addresses, which it skips if they are among its seeds.
     own_addrs: [String; 2],
+    /// The peer addresses of the other members, from the corrupt files and from responses.
     members: BTreeSet<String>,
-    /// No request may be sent yet. This server may be a copy, and its advertised address may lead
-    /// to the original.
+    /// No request may be sent yet. This server may run on a copy of a member's data directory, and its advertised address may lead to that member.
     is_addr_unconfirmed: bool,
     /// The addresses from which gossip has arrived. For a server without seeds, they may be the
     /// only known peers.
@@ -59,6 +56,7 @@ pub(super) struct HealRequester {
     pending_ms: u64,
     /// The reason that the last response gave for not granting the request.
     reason: Option<String>,
+    /// The new identity once the leader has granted the request, or the reason for a final rejection.
     outcome: Option<Result<ServerIdentity, String>>,
 }
 
@@ -73,8 +71,7 @@ impl HealRequester {
         remains: ReadableMetadata,
         free_bytes: u64,
     ) -> Self {
-        // A moved server sends its configured address, not the stored one. With the stored address,
-        // the leader would take a copy for the original.
+        // A moved server sends its configured address, not the one in its files. It may run on a copy of a member's directory, and with the stored address the leader would take it for that member.
         let has_moved = copy_status == CopyStatus::Moved;
         let server =
             options.to_member(if has_moved { &options.peers.addr } else { &advertised.addr });
@@ -165,7 +162,10 @@ impl HealRequester {
                 self.outcome = Some(Ok(ServerIdentity { node, cluster }));
             }
             HealDecision::Rejected => _ = self.outcome.get_or_insert(Err(reason)),
-            HealDecision::Pending => (self.pending_ms, self.reason) = (now_ms, Some(reason)),
+            HealDecision::Pending => {
+            self.pending_ms = now_ms;
+            self.reason = Some(reason);
+            }
             HealDecision::Granted | HealDecision::Unconfirmed if reason.is_empty() => {}
             HealDecision::Granted | HealDecision::Unconfirmed => self.reason = Some(reason),
         }

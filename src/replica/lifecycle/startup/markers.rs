@@ -1,4 +1,6 @@
-//! Updates the marker files in a member directory before the replica runs.
+//! Updates the marker files in a member's folder before the replica runs.
+//!
+//! A *marker file* records one fact for later starts, such as that `force-new-cluster` was already used, or that the directory has belonged to a cluster. `directory/layout.rs` describes each of them.
 
 use std::io;
 
@@ -15,19 +17,18 @@ pub(super) fn update_state(
     options: &StartOptions,
 ) -> io::Result<()> {
     let is_restored = state.restored.is_some();
-    for (name, is_due) in [
+    for (name, should_exist) in [
         (
             layout::FORCED,
             options.settings.force_new_cluster && (state.is_force_spent || !is_restored),
         ),
-        // Releases up to 0.2.0 wrote no such marker, and left only a quarantine directory. Add the
-        // marker for them.
+        // Releases up to 0.2.0 did not write this marker, and left only a folder with the former member's files. Add the marker to their directories.
         (layout::FORMER_MEMBER, state.is_former_member),
         (layout::RESTORED, is_restored),
         (layout::CHOSEN_CLUSTER, false),
     ] {
         let path = state.member_dir.path(name);
-        match (is_due, files.exists(&path)?) {
+        match (should_exist, files.exists(&path)?) {
             (true, false) => files.create_marker(&path)?,
             (false, true) => files.remove_if_exists(&path)?,
             _ => {}

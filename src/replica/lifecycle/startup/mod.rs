@@ -14,17 +14,20 @@
 //! recognizes and continues from. All file access goes through [`DataDirFiles`], so the simulator
 //! runs this code too.
 //!
-//! | file | what it does |
+//! To *force* is to make a new cluster from one member; the members of the old cluster are then *fenced*, and must not start. A restored server *adopts* the cluster that it has bootstrapped or found. A server with corrupt data *heals*: it *quarantines* its files by moving them into a subfolder, and copies the data from the other members. A *marker file* records one fact for later starts.
+//!
+//! | file or folder | what it does |
 //! |---|---|
-//! | `layout.rs`, `state.rs` | name the files, and read the state of a directory |
+//! | `directory/` | names the files of a data directory, reads its state, and replaces a member's files |
 //! | `legacy.rs` | handles what release 0.3.0 has left, before the general rules apply |
 //! | `markers.rs` | updates the marker files before the replica runs |
-//! | `foreign_data.rs` | detects the data of other programs |
+//! | `etcd_import.rs` | records which of etcd's files were imported |
 //! | `settings.rs` | derives the start options and the configuration of the replica |
 //! | `table.rs`, `error.rs` | choose the next step, or the error |
 //! | `address.rs`, `copy_status.rs`, `decision.rs` | choose the advertised address, check whether the directory may be a copy, and combine both with the step |
 //! | `sequence.rs`, `steps.rs`, `replica_start.rs` | order the steps, execute them, and define their results |
-//! | `restore.rs`, `force.rs`, `stage.rs`, `rebuild.rs`, `switch.rs` | write the files of a new member, and move them into place |
+//! | `restore.rs`, `force.rs`, `stage.rs` | write the files of a restored or forced member into a staging folder |
+//! | `rebuild.rs` | rebuilds the store of a stopped server from its snapshot and log |
 //! | `salvage.rs` | rebuilds a store from the intact parts of corrupt files |
 //! | `force_check.rs`, `healing.rs`, `restore_listener.rs` | consult other servers before a forced recovery, before corrupt data is quarantined, and before a restored server bootstraps alone |
 //! | `shutdown.rs`, `rejoin.rs` | record why a replica has stopped, and let a fenced member join the cluster that replaced its own |

@@ -1,4 +1,4 @@
-//! Rebuilds the store of a stopped server from its files.
+//! Rebuilds the store of a stopped server from its files: loads the newest snapshot, and replays the log. The result can be turned into the parts of a backup, for example to begin a new cluster with it.
 
 use super::directory::files::SnapshotPartStream;
 use crate::storage::{
@@ -10,7 +10,7 @@ use crate::types::{
     StoredLogSummary,
 };
 
-/// The maximum number of bytes that are read from the store in one page.
+/// The maximum number of bytes that are read from the store at once, for one part of a backup.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// A store that is rebuilt from files.
@@ -116,8 +116,7 @@ impl RebuiltStore {
 
     /// Converts the store into the parts of a backup at `revision`.
     ///
-    /// If `revision` is above the store's, the history is dropped. A client that has seen a lost
-    /// revision then gets a compaction error, and lists the keys again.
+    /// If `revision` is above the store's, only the current version of each key is kept. A client that resumes from a revision of the old cluster, whose writes may be lost, then gets a compaction error and lists the keys again.
     pub fn into_parts(self, revision: Revision) -> SnapshotPartStream {
         let RebuiltStore { cluster, meta, mut store } = self;
         assert!(revision >= store.revision(), "a revision never falls");
@@ -141,6 +140,7 @@ impl RebuiltStore {
     }
 }
 
+/// Converts one page, a consecutive piece of the store's contents, into snapshot parts.
 fn parts_of(
     ViewPage { versions, leases, auth, claims, section, is_last }: ViewPage,
 ) -> Vec<SnapshotPart> {

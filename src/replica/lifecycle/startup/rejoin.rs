@@ -1,8 +1,7 @@
 //! Prepares a stopped member to join the cluster that has replaced its own:
 //! `mokv recover --rejoin`.
 //!
-//! The member's files are quarantined only once a member of that cluster responds and has a leader.
-//! Otherwise they may be the last copy of the data, or hold a vote that the old cluster needs.
+//! A forced recovery on another member has created that cluster. To join it, this member *quarantines* its files: it moves them into a subfolder, and starts empty. It does so only once a member of the new cluster responds and has a leader. Otherwise the files may be the last copy of the data, or hold a vote that the old cluster needs.
 
 use std::io;
 
@@ -89,8 +88,7 @@ impl RejoiningMember {
         Ok(path)
     }
 
-    /// Completes an interrupted quarantine, if there is one, and then removes the fence. In that
-    /// order, a crash cannot leave the old member able to start.
+    /// Completes an interrupted move of the member's files, if there is one, and then removes the marker file that keeps the member from starting. In that order, a crash cannot leave the old member able to start.
     ///
     /// # Errors
     /// As for [`move_to_quarantine`](RejoiningMember::move_to_quarantine).

@@ -1,4 +1,6 @@
 //! Defines the results of a start: the initial state of the replica, and the events to log.
+//!
+//! A *seed* is an address at which a server looks for its cluster. *Staged* files are written to a separate folder before they replace a member's files, which are then kept in a *quarantine directory*. A server with corrupt data *heals* by copying the data again from the other members.
 
 use super::address::AdvertisedAddress;
 use super::directory::layout::MemberDir;
@@ -39,8 +41,7 @@ pub struct ReplicaStart {
 pub enum StartEvent {
     /// etcd's data was staged for an import, at this revision and for this many members.
     Imported(Revision, usize),
-    /// The server missed the freeze in a migration from etcd, and joins this cluster, which has
-    /// reserved its member id.
+    /// The other members have migrated from etcd without this server. It joins their cluster, which has this id and has reserved the server's member id.
     JoinedMigratedCluster(ClusterId),
     /// An older restore by `etcdutl` was ignored in favour of the data of release 0.3.0.
     RestoreIgnored,

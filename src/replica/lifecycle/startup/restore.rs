@@ -1,4 +1,6 @@
 //! Restores a backup into a data directory, with a new node id and cluster id.
+//!
+//! The files are written to a staging folder and then moved into place, so a crash never leaves a partial restore in use. The restored server has yet to bootstrap or find its cluster, which it does at its next start.
 
 use super::directory::files::{BoxedError, DataDirFiles, RestoreInput};
 use super::directory::layout::{self, MemberDir};

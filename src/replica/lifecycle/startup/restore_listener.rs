@@ -1,9 +1,7 @@
 //! Lets a restored server without seeds listen for other servers with the same backup, before it
 //! bootstraps a cluster alone.
 //!
-//! The first member of a cluster often has no seeds, although it is the seed of the others. This
-//! wait happens before the replica starts, so that a single server loads its data only once. If a
-//! peer makes contact, the server uses it as a seed, and takes part in the usual bootstrap.
+//! A *seed* is a configured address at which a server looks for other servers. The first member of a cluster often has no seeds, although it is the seed of the others. It listens before its replica starts, so that a server that turns out to be alone loads its data only once. If a peer makes contact, the server uses it as a seed, and takes part in the usual bootstrap.
 
 use bytes::Bytes;
 

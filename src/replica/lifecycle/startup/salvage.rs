@@ -1,10 +1,6 @@
 //! Rebuilds a store from the intact parts of corrupt files.
 //!
-//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their
-//! lease, on the permissions of their user, or on a delete that freed space in a quota. Apply would
-//! reject them, and intact data would be dropped. So after the first gap, the salvage supplies or
-//! waives whatever a command depends on. It never guesses what a change to users or roles needs,
-//! and reports the failed change instead.
+//! A *gap* is a run of lost log entries, or a lost part of the snapshot. Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, on the permissions of their user, or on a delete that freed space in a quota. The store would reject such commands, and intact data would be dropped. So after the first gap, the salvage supplies or waives whatever a command depends on. It never guesses what a change to users or roles needs, and reports the failed change instead.
 //!
 //! A salvage needs neither the member's identity nor its vote. It reports the missing entries or
 //! versions, but cannot name their keys. `--salvage=all` saves the intact parts of a corrupt
@@ -121,14 +117,13 @@ impl SalvagedStore {
 }
 
 impl SalvageRepairs {
+    /// Records that data is lost at this point, and prepares the store to accept the commands that follow.
     fn note_gap(&mut self, store: &mut Store) {
         self.has_gap = true;
         self.known_leases = store.lease_ids().collect();
         store.waive_quotas();
 
-        // The lost entries may have included a format upgrade, without which apply ignores leases
-        // and users. They may also have included lease renewals. So upgrade the store, and renew
-        // its leases.
+        // The lost entries may have included a format upgrade, without which the store ignores commands for leases and users. They may also have included lease renewals. So upgrade the store, and renew its leases.
         store.replay(Command::Upgrade(StoreFormat::AUTOMATIC));
         let replaced = BTreeSet::from_iter(self.placeholder_leases.iter().copied());
         renew(store, self.known_leases.difference(&replaced).copied().collect());
@@ -160,6 +155,7 @@ impl SalvageRepairs {
         }
     }
 
+    /// Creates the leases that the puts of `txn` refer to, if their grants may be lost.
     fn provide_leases(&mut self, store: &mut Store, txn: &TxnRequest) {
         for operation in txn.success.iter().chain(&txn.failure) {
             match &operation.request {
@@ -176,8 +172,7 @@ impl SalvageRepairs {
             return;
         }
 
-        // The lease's real time to live is unknown and may be longer, so the ticks in the log must
-        // not expire it. `finish` renews it, which starts its countdown.
+        // The lease's real time to live is unknown, and may be longer than the placeholder's. So give it unlimited time while the log is replayed. `finish` renews it, which starts its countdown.
         store.load_leases(&[Lease { id, ttl_s: PLACEHOLDER_TTL_S, left_ms: Some(u64::MAX) }]);
         self.placeholder_leases.push(id);
     }

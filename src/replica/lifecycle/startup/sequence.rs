@@ -1,5 +1,9 @@
 //! Runs the steps of a start in order, and queries other servers where a step depends on their
 //! response.
+//!
+//! The queries travel as *push-pulls*: single request-response exchanges on the peer port, which need no common cluster. They go to the *seeds*, the configured addresses of other servers, and to known members.
+//!
+//! A *forced recovery* makes a new cluster from this member alone. A server with corrupt data asks to *heal*: to rejoin under a new id, and copy the data again.
 
 use bytes::Bytes;
 
@@ -49,9 +53,7 @@ enum StartupQuery {
     RestorePeers(Box<RestorePeerListener>),
     /// Asks for permission to heal. The error is returned if that is not granted.
     Heal(Box<HealRequester>, StartError),
-    /// Asks whether a migrated cluster has reserved the id of this etcd member, which missed the
-    /// freeze. Also holds this server's address, the deadline, and the error to return after the
-    /// deadline.
+    /// Asks whether the other members have migrated from etcd without this etcd member, and have reserved its id. The other fields are this server's peer address, the deadline once the first requests are sent, and the error to return after the deadline.
     ReservedEntry(EtcdMember, String, Option<u64>, StartError),
 }
 
@@ -146,6 +148,7 @@ impl StartSequence {
         Ok(())
     }
 
+    /// Reads the directory and executes the next step, until the replica can run or a step has to query other servers. Returns `None` in the second case.
     fn run(
         &mut self,
         files: &mut impl DataDirFiles,
@@ -193,7 +196,11 @@ impl StartSequence {
                 }
                 StartStep::Force => match ForceCheck::new(files, decision, &self.steps.options)? {
                     Some(check) => self.query = Some(StartupQuery::ForcedRecovery(check.into())),
-                    None => (self.steps.has_forced, self.steps.options.recovery) = (true, None),
+                    None => {
+                    // The server has no cluster, so there is nothing to force.
+                    self.steps.has_forced = true;
+                    self.steps.options.recovery = None;
+                    }
                 },
                 StartStep::Adopt => match self.steps.options.restore_without_peers(state) {
                     Some(copy) if !self.has_listened => {

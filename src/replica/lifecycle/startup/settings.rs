@@ -31,7 +31,7 @@ pub struct EffectiveSettings {
     pub timing: AdaptiveTiming,
     /// The memory limit for this machine. Never 0.
     pub max_memory_bytes: usize,
-    /// The number of executors on this machine.
+    /// The number of executors, the threads that serve client connections, on this machine.
     pub executors: usize,
 }
 

@@ -1,5 +1,7 @@
 //! Records in the data directory why a replica has stopped, so that the next start continues from
 //! there.
+//!
+//! A removed server *quarantines* its files: it moves them into a subfolder. A member whose cluster was replaced by a forced recovery is *fenced*: a marker file keeps it from starting. A restored server records the cluster that it has chosen, and a member that never received data starts over under a new id.
 
 use std::io;
 
@@ -39,8 +41,7 @@ pub fn record_shutdown(
         }
         ShutdownReason::Fenced(text) => mark_fenced(files, member_dir, text)?,
         ShutdownReason::Bootstrapped(cluster_choice) => {
-            // Write the guard file before recording the cluster. Once this member has entered the
-            // new cluster, etcd must not be able to start on the directory.
+            // Write the file that keeps etcd from starting on this directory before recording the cluster. Once this member has entered the new cluster, etcd must not run here again.
             write_etcd_guard(files, member_dir)?;
             files.replace_atomically(
                 &member_dir.path(layout::CHOSEN_CLUSTER),
@@ -48,8 +49,7 @@ pub fn record_shutdown(
             )?;
         }
         ShutdownReason::RestartEmpty(cluster) => {
-            // Draw a new node id, because quarantines and gossip assume that a node id never
-            // changes its cluster.
+            // Draw a new node id, because gossip and the folders with earlier servers' files assume that a node id never changes its cluster.
             let identity =
                 ServerIdentity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
             StagedMember::blank(identity)
@@ -71,7 +71,7 @@ pub(super) fn mark_fenced(
     files.replace_atomically(&path, text).or_else(|_| files.create_marker(&path))
 }
 
-/// Removes the fence, so that the member can start again. Returns false if it was not fenced.
+/// Removes the marker file that keeps a member of a replaced cluster from starting. Returns false if there was none.
 ///
 /// # Errors
 /// When the directory cannot be written.

@@ -1,5 +1,6 @@
-//! Writes the files of a restored, forced or newly bootstrapped member into a staging folder.
-//! `switch` later moves them into place.
+//! *Stages* the files of a restored, forced or newly bootstrapped member: writes them into a separate folder, so that a crash leaves the current files intact. `directory/switch.rs` later moves them into place.
+//!
+//! The staged files are the member's identity, a snapshot at index 1 if it begins with data, and its *marker files*, which each record one fact for later starts. The old files are then deleted, or kept in a *quarantine directory*.
 
 use std::io;
 
@@ -195,6 +196,7 @@ impl StagedMember {
         Ok(revision)
     }
 
+    /// Writes the snapshot, the other storage files and the marker files into `dir`, and makes them durable. Returns the revision of the snapshot, or the default if there is none.
     fn write(
         self,
         files: &mut impl DataDirFiles,

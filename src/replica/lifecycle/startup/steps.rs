@@ -1,5 +1,13 @@
-//! Executes the steps of a start that write the data directory: importing, forcing, adopting and
-//! healing. The last step assembles the initial state of the replica.
+//! Executes the steps of a start that write the data directory. The last step assembles the initial state of the replica.
+//!
+//! | step | what it does |
+//! |---|---|
+//! | import | takes over the data that etcd has left in the directory |
+//! | force | makes a new cluster from this member alone |
+//! | adopt | makes a restored server a member of the cluster that it has bootstrapped or found |
+//! | heal | sets corrupt files aside, so that the server copies the data from the other members |
+//!
+//! Most steps only *stage* the new files in a separate folder, and a later step moves them into place. The old files may be kept in a *quarantine directory*. A *marker file* records one fact for later starts. The *guard file* keeps etcd from starting on the directory.
 
 use std::collections::VecDeque;
 use std::io;
@@ -47,6 +55,7 @@ pub(super) struct StartStepExecutor {
     /// hold the order only until it is executed or rejected, so this copy is kept for the final
     /// report.
     pub(super) order: Option<(RecoveryOrder, String)>,
+    /// The addresses of other servers that the steps have found, for the replica to contact.
     pub(super) seeds: Vec<String>,
     pub(super) events: VecDeque<StartEvent>,
 }
@@ -55,7 +64,8 @@ impl StartStepExecutor {
     pub(super) fn new(options: StartOptions, seed: u64, unix_ms: u64) -> StartStepExecutor {
         let mut prng = Prng::new(seed);
         let new_identity = ServerIdentity { cluster: None, ..random_identity(&mut prng) };
-        let (seeds, events) = Default::default();
+        let seeds = Vec::new();
+        let events = VecDeque::new();
         StartStepExecutor {
             order: options.recovery.map(|order| (order, RecoveryBlocker::PlanOutdated.to_string())),
             options,
@@ -70,9 +80,7 @@ impl StartStepExecutor {
 
     /// Records on disk that `force-new-cluster` was rejected, so that later starts ignore it.
     ///
-    /// A supervisor restarts the server with the same flags, and the force would otherwise take
-    /// effect as soon as the other members are unreachable. An error due to corruption is not
-    /// recorded, because it recurs at every start.
+    /// A supervisor restarts the server with the same flags, so the setting would otherwise take effect as soon as the other members are unreachable. An error due to corruption is not recorded, because it recurs at every start. Returns `start_error`, with added advice if it was recorded.
     pub(super) fn mark_force_spent(
         &self,
         files: &mut impl DataDirFiles,
@@ -178,6 +186,7 @@ impl StartStepExecutor {
         Ok(())
     }
 
+    /// Stages this member's data as a new cluster, once `check` has passed.
     pub(super) fn force(
         &mut self,
         files: &mut impl DataDirFiles,
@@ -264,8 +273,7 @@ impl StartStepExecutor {
         })
     }
 
-    /// Quarantines the corrupt files, and continues under the `new_identity` identity that the
-    /// leader has admitted.
+    /// Moves the corrupt files into a quarantine directory, and continues as `new_identity`, which the leader has admitted. A server that knows no other servers uses `members` as its seeds.
     pub(super) fn heal(
         &mut self,
         files: &mut impl DataDirFiles,
@@ -287,7 +295,9 @@ impl StartStepExecutor {
             QuarantineDir::Corrupt(new_identity.node),
         )?;
         self.events.push_back(StartEvent::Healing(quarantine));
-        self.seeds.extend(members.into_iter().filter(|_| !self.options.has_others));
+        if !self.options.has_others {
+        self.seeds.extend(members);
+        }
         self.new_identity = new_identity;
         Ok(())
     }
@@ -366,6 +376,7 @@ impl StartStepExecutor {
         })
     }
 
+    /// Returns the storage state, the disk operations that must run first, and the Raft state. Without `recovered_log`, they are those of a new, empty server.
     fn recover(
         &mut self,
         recovered_log: Option<RecoveredState<StoredLogSummary>>,

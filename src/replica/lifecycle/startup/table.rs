@@ -12,6 +12,8 @@
 //! | member | recovers its log. Data without a readable identity is treated as corrupt |
 //! | former member | joins as a new member, and never bootstraps a cluster |
 //! | empty | joins the cluster of its seeds, or bootstraps one |
+//!
+//! A *forced recovery* makes a new cluster from a single member, and *fences* the other members: they must not start again. An etcd is *frozen* once `mokv migrate freeze` has stopped its writes. To *quarantine* files is to move them into a subfolder. A *healing* server has quarantined its data, and copies it again. *Staged* files are those of a new member that are not in place yet. A *seed* is a configured address at which a server looks for its cluster.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -79,9 +81,7 @@ impl StartOptions {
         }
     }
 
-    /// Returns the restored data in `dir`, if the server should listen for peers before it
-    /// bootstraps alone. That is the case if the restore lists no members, but other restored
-    /// servers could have this server as their seed.
+    /// Returns the description of the restored data in `dir`, if the server should listen for peers before it bootstraps alone. That is the case if the restore lists no members, but other restored servers could have this server as their seed.
     pub(super) fn restore_without_peers<'a>(
         &self,
         dir: &'a DataDirScan,
@@ -196,8 +196,7 @@ pub(super) fn next_step(dir: &DataDirScan, options: &StartOptions) -> StartStep 
 /// Returns whether the etcd member in this directory may have peers that have migrated to mökv
 /// without it.
 fn may_have_migrated_peers(dir: &DataDirScan, etcd: EtcdFiles, options: &StartOptions) -> bool {
-    // An empty peer list proves nothing if the member may have been emptied: its database may then
-    // list no members, and neither do the flags of a cluster's first member.
+    // An etcd database that lists no other members does not prove that there are none. The member's directory may have been emptied, which loses that list, and the flags of a cluster's first member name no others either.
     let may_be_emptied =
         !dir.has_data && (options.has_others || !etcd.has_keys() && !is_local(&options.peers.addr));
     dir.etcd_member.as_ref().is_some_and(|member| !member.others.is_empty() || may_be_emptied)

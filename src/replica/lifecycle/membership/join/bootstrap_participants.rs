@@ -1,5 +1,9 @@
 //! Decides which servers take part in this server's [bootstrap](super::bootstrap_paxos), and
 //! detects servers that must not bootstrap a cluster together.
+//!
+//! In a *bootstrap*, servers without a cluster agree by Paxos on the first log entry of a new one. Each server is either *empty*, or *restored* from a backup. Its *origin* is the hash of that backup, or 0 if it is empty. A *seed* is a configured address at which a server looks for others.
+//!
+//! An *initial member list* names the servers that are to form the cluster. A *reservation* is a member entry that is kept for a listed server that has not joined yet.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +24,7 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
     pub(in crate::replica::lifecycle::membership) own: ServerDescription,
     /// The description of this server's restored data, or `None` if it is empty.
     pub(in crate::replica::lifecycle::membership) copy: Option<RestoredCopy>,
+    /// Whether, and with how many others, this server is configured to bootstrap a cluster.
     pub(in crate::replica::lifecycle::membership) bootstrap: BootstrapPolicy,
     /// The reason why this server's data directory forbids bootstrapping an empty cluster, if it
     /// does.
@@ -31,13 +36,13 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
     pub(in crate::replica::lifecycle::membership) admits_only_seeds: bool,
     /// The quorum rule to use if this server is restored.
     pub(in crate::replica::lifecycle::membership) restore_quorum: Option<BootstrapQuorum>,
-    /// The other servers of the initial member list. Those that miss the bootstrap keep these
-    /// entries as reservations.
+    /// The other servers of the initial member list. If one of them misses the bootstrap, the new cluster reserves its entry, so that it can join later.
     pub(in crate::replica::lifecycle::membership) reservations: Vec<MemberEntry>,
     /// The cluster id that this server uses in its first proposal.
     pub(in crate::replica::lifecycle::membership) cluster: ClusterId,
     /// How long this server waits for absent servers before it proceeds with a quorum.
     pub(in crate::replica::lifecycle::membership) wait_ms: u64,
+    /// Initializes the random number generator for the backoff between ballots.
     pub(in crate::replica::lifecycle::membership) seed: u64,
 }
 
@@ -68,8 +73,7 @@ impl BootstrapSettings {
         addrs.into_iter().take(MAX_LEARNED_SERVERS).cloned().collect()
     }
 
-    /// Returns the servers that count in this server's ballots: itself, and the eligible servers
-    /// without a cluster whose latest response satisfies `test`.
+    /// Returns the servers that count in this server's Paxos ballots: itself, and the servers without a cluster whose latest response satisfies `test`. With an initial member list, only listed seeds count. Otherwise all responding servers count, except the empty ones that `admits_only_seeds` excludes.
     pub(super) fn participants<'a>(
         &self,
         vote_counter: &BootstrapVoteCounter<'a>,
@@ -121,9 +125,7 @@ impl BootstrapSettings {
         let servers = answers.clone().map(|answer| &answer.from);
         let is_counted = vote_counter.quorum != BootstrapQuorum::Responding;
 
-        // A restore with a counted quorum replaces a running cluster, so it ignores servers that
-        // already have one. Without such a quorum they are checked too, because nothing else would
-        // prevent two clusters from different backups.
+        // A restored server that has a majority of its expected servers replaces any running cluster, so it ignores the servers that already have a cluster. Without such a majority, those servers are checked too, because nothing else would prevent two clusters from different backups.
         let is_enough = vote_counter.is_quorum(present) && is_counted;
         for DiscoveryReply { from: other, has_duplicate_name, .. } in answers {
             let competes = own.origin() != 0
@@ -165,12 +167,12 @@ impl BootstrapSettings {
     }
 }
 
-/// Returns whether `other` matters in the ballots of the first server. A server that migrates from
-/// a frozen etcd ignores all servers that do not have the same data.
+/// Returns whether `other` matters in the Paxos ballots of `own`. All servers do, unless `own` has migrated its data from etcd: then only servers with the same data matter.
 pub(super) fn is_relevant_to(own: &ServerDescription, other: &ServerDescription) -> bool {
     own.etcd_id().is_none() || other.origin() == own.origin()
 }
 
+/// Returns whether `member_entry` has the name or the address of `server`.
 pub(super) fn is_entry_of(member_entry: &MemberEntry, server: &ServerDescription) -> bool {
     member_entry.name == server.name || member_entry.is_at(&server.peer_addr)
 }

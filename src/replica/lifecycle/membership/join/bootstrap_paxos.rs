@@ -2,6 +2,8 @@
 //! (Lamport, "Paxos Made Simple"). The messages are push-pulls: request-response exchanges that
 //! need no common cluster.
 //!
+//! A server is either *empty*, or *restored* from a backup. Its *origin* is the hash of that backup, or 0 if it is empty. The *state* of a restored store is a summary of its contents, including their hash. A *seed* is a configured address at which a server looks for others. A *candidate* is a server that reaches enough servers to start a ballot.
+//!
 //! ```text
 //!   proposer: the highest-ranked candidate                each other server
 //!   stores a promise for its new ballot
@@ -27,9 +29,7 @@
 //! A majority waits for the other expected servers for 5 s, plus 1 s for each 20 MB of data. A
 //! server that starts later joins as usual.
 //!
-//! In a migration, a server with the data of a frozen etcd counts only servers with the same data.
-//! A majority of those proves that etcd has committed no thaw since. Other servers neither help nor
-//! block the bootstrap, and take their reserved member entries later.
+//! In a migration from etcd, the etcd cluster is first *frozen*: it accepts no writes until it commits a *thaw*. A server with the data of a frozen etcd counts only servers with the same data. A majority of those proves that etcd has committed no thaw since. Other servers neither help nor block the bootstrap, and later take the member entries that are reserved for them.
 //!
 //! An initial member receives all keys. So if the restored data has access control and the peer
 //! port requires no certificate, an empty server counts only if it is a seed of the restored
@@ -101,12 +101,14 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapPaxos {
     /// not help to bootstrap an empty cluster. It is never cleared, because a restored server that
     /// stops responding may only be restarting.
     restored_peer: Option<String>,
+    /// At the last step, this server reached enough servers to start a ballot.
     is_candidate: bool,
     /// The time since which this server has been the highest-ranked candidate, and thus the
     /// proposer.
     proposer_since_ms: Option<u64>,
     /// The number of ballots that this process has begun.
     ballot_count: u32,
+    /// The end of the backoff, before which this server begins no new ballot.
     next_ballot_ms: u64,
     prng: Prng,
 }
@@ -138,7 +140,7 @@ impl BootstrapPaxos {
         }
     }
 
-    /// Returns the first entry that this server has accepted most recently.
+    /// Returns the proposal for the cluster's first log entry that this server has accepted most recently.
     pub(super) fn accepted(&self) -> Option<&ClusterProposal> {
         self.acceptor.entry.as_ref()
     }
@@ -148,7 +150,7 @@ impl BootstrapPaxos {
         self.restored_peer.as_ref()
     }
 
-    /// Returns whether the server `id` has contacted this server as one of its seeds.
+    /// Returns whether the server `id` lists this server among its seeds, and has contacted it.
     pub(super) fn is_seed_of(&self, id: NodeId) -> bool {
         self.seed_of.contains(&id)
     }
@@ -308,7 +310,7 @@ impl BootstrapPaxos {
         }
     }
 
-    /// Returns whether this server is willing to act as an acceptor for the ballots of `requester`.
+    /// Returns whether this server is willing to act as an acceptor for the ballots of `requester`. It supports an empty cluster only if it knows of no restored data and its directory allows one. It supports a restored cluster only if all restored servers that matter have the same backup.
     fn consents(
         &self,
         own: &ServerDescription,
@@ -325,9 +327,7 @@ impl BootstrapPaxos {
             copies.all(|copy| copy.origin() == requester.origin() || !is_relevant_to(own, copy))
         };
 
-        // A server that is configured only to join, or that was a member before, may be a member
-        // that has lost its disk. It takes part only if all seeds of the requester respond, so that
-        // no cluster can be hidden behind an unreachable seed.
+        // A server that is configured only to join, or that was a member before, may be a member that has lost its disk. Its cluster could still be running behind an unreachable seed, so it takes part only if all seeds of the requester respond.
         let is_former_member = *bootstrap_ban == Some(ClusterWaitReason::FormerMember);
         let may_bootstrap =
             copy.is_some() || *bootstrap != BootstrapPolicy::Never && !is_former_member;
@@ -337,6 +337,7 @@ impl BootstrapPaxos {
             && !self.is_stalled(now_ms)
     }
 
+    /// Returns whether the pending write of the acceptor state has taken `STALLED_WRITE_MS` or more.
     fn is_stalled(&self, now_ms: u64) -> bool {
         self.storing.as_ref().is_some_and(|(_, since_ms)| now_ms >= since_ms + STALLED_WRITE_MS)
     }
@@ -390,11 +391,12 @@ impl BootstrapPaxos {
         }
         self.proposer_since_ms = Some(since_ms);
 
-        // A server with a more recent restore would rank higher, and may be about to become a
-        // candidate. Wait for it, up to the usual limit.
+        // A server with a more recent restore takes precedence as the proposer, but may not be a candidate yet. A server that is still hashing its data may turn out to be such a server. Wait for both kinds, for at most `wait_ms`.
         let has_waited = now_ms >= since_ms + self.settings.wait_ms;
         let may_be_later = |server: &&ServerDescription| {
-            server.is_hashing() && server.etcd_id().is_none() || rank(server).0 < rank(&own).0
+        let (restore_rank, _) = rank(server);
+        let (own_restore_rank, _) = rank(&own);
+        server.is_hashing() && server.etcd_id().is_none() || restore_rank < own_restore_rank
         };
         if !has_waited && present.values().any(may_be_later) {
             return BootstrapStep::Wait(ClusterWaitReason::BallotPending);
@@ -422,15 +424,13 @@ impl BootstrapPaxos {
         let entry = self.accepted().filter(|entry| entry.origin == vote_counter.own.origin())?;
         let agrees =
             |answer: &DiscoveryReply| acceptor_of(&answer.from).accepted == self.acceptor.accepted;
-        // Wait until the local restored data is hashed. Before that, it would count as different
-        // from the entry's state, and would be quarantined and fetched again.
+        // Wait until this server has hashed its restored data. Without the hash, the data would count as different from the data that the entry names, so the server would set it aside and fetch it again from the leader.
         let is_chosen = !vote_counter.own.is_hashing()
             && vote_counter.can_choose(entry, &self.settings.participants(vote_counter, agrees));
         is_chosen.then_some(entry)
     }
 
-    /// Runs the proposer's side of Paxos. Returns the next step, or `None` if the proposer has to
-    /// wait.
+    /// Runs the proposer's side of Paxos. Returns the next step, or `None` if the proposer has to wait. `has_waited` means that the time allowed for absent servers has passed.
     fn propose(
         &self,
         vote_counter: &BootstrapVoteCounter<'_>,
@@ -519,9 +519,7 @@ impl BootstrapPaxos {
         let mut encoded = BytesMut::new();
         configuration.encode(&mut encoded);
 
-        // Each proposal needs its own cluster id. A proposer accepts its own proposal first, so the
-        // configured id is unused if this server has accepted nothing. Otherwise, derive a new id
-        // from the ballot.
+        // Each proposal needs its own cluster id. A proposer accepts its own proposal before any other server sees it. So if this server has accepted nothing, it has never proposed the id in its settings, and can use it. Otherwise, derive a new id from the ballot.
         let cluster = match self.accepted() {
             None => cluster.0,
             Some(_) => {
@@ -540,9 +538,7 @@ impl BootstrapPaxos {
 /// Returns the key that orders candidates, lowest first: the most recently restored server wins,
 /// and then the lowest id.
 ///
-/// A later restore has a higher revision. A restored server exposes its revision in stale reads, so
-/// the cluster must not begin below it. An earlier restore may also be left over from a cluster
-/// that has already used its revision.
+/// A later restore has a higher revision. Clients can see a restored server's revision in stale reads, so the cluster must not begin below it. An earlier restore may also be left over from a cluster that has already given its revisions to other writes.
 fn rank(server: &ServerDescription) -> (Reverse<u64>, NodeId) {
     let restored = server.copy_state().filter(|_| server.etcd_id().is_none());
     (Reverse(restored.map_or(0, |state| state.compacted)), server.id)

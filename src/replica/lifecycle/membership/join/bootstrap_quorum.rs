@@ -1,9 +1,11 @@
 //! Decides which sets of servers are a quorum for the Paxos round that bootstraps a cluster.
 //!
+//! The servers agree on the cluster's first log entry, which names its voters. A server is either *empty*, or *restored* from a backup; the entry of a restored cluster also names the *state* (the hashed contents) of the store that the cluster begins with. A *seed* is a configured address at which a server looks for others.
+//!
 //! | rule | a quorum is | a new cluster is proposed once |
 //! |---|---|---|
 //! | `Listed` | a majority of the initial member list | all listed servers respond, or a quorum does after a wait |
-//! | `Expected` | a majority of the expected number of servers, and of the resolved seeds | that many servers and all seeds respond; after a restore, as for a list |
+//! | `Expected` | a majority of the expected number of servers, and of the resolved seeds | that many servers and all seeds respond; after a restore, also once a quorum responds after a wait |
 //! | `Responding` | all restored servers that respond | all seeds respond, or after a wait |
 //!
 //! Under the first two rules, any two quorums intersect, as long as all servers have the same list
@@ -27,8 +29,7 @@ pub(in crate::replica::lifecycle::membership) enum BootstrapQuorum {
     /// A majority of an initial member list of this length. The list consists of this server and
     /// its seeds.
     Listed(usize),
-    /// A majority of this many expected servers, and of the seeds. With 0, a majority of this
-    /// server and its seeds, including those that do not resolve.
+    /// A majority of this many expected servers, which must include a majority of the seeds. If the number is 0, the quorum is a majority of this server and its seeds, including the seeds whose host names do not resolve.
     Expected(usize),
     /// All restored servers that respond. A restored server with `force-new-cluster` uses this
     /// rule.
@@ -54,6 +55,7 @@ impl BootstrapVoteCounter<'_> {
         }
     }
 
+    /// Returns whether `servers` are a quorum under this counter's rule.
     pub(super) fn is_quorum(&self, servers: &ServersById<'_>) -> bool {
         match self.quorum {
             BootstrapQuorum::Listed(count) => servers.len() > count / 2,
@@ -123,8 +125,7 @@ impl BootstrapVoteCounter<'_> {
         }
     }
 
-    /// Returns the first entry that was accepted in the highest ballot among `servers`, which Paxos
-    /// requires a proposer to adopt.
+    /// Returns the proposal for the cluster's first entry that was accepted in the highest ballot among `servers`. Paxos requires a proposer to adopt that proposal.
     ///
     /// Returns `None` if there is none, or if its cluster could never run: too many of its voters
     /// have lost their disks, or none of the remaining voters has the restored state that the entry
@@ -202,8 +203,7 @@ impl BootstrapVoteCounter<'_> {
             !self.discovery.poll.response_at(addr).is_some_and(|seed| seed.from.is_non_voter())
         });
 
-        // The driver omits this server from the resolved seeds. Add it back where it counts, or the
-        // quorum would be larger than necessary.
+        // The resolved seeds omit this server's own address. Count this server anyway if another server has it as a seed, or if the seeds alone define the quorum. Otherwise the quorum would need more of the other servers than necessary.
         let has_no_number = self.quorum == BootstrapQuorum::Expected(0);
         let own = (self.is_seed || has_no_number).then_some(self.own.id);
         let known: BTreeSet<_> = addrs.iter().filter_map(|addr| node_at(addr)).chain(own).collect();

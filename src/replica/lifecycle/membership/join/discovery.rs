@@ -1,5 +1,7 @@
 //! Tracks the seeds of a server: their resolved addresses, and the servers that have responded at
 //! those addresses.
+//!
+//! A *seed* is a configured address at which a server looks for its cluster. A host name may resolve to several seeds. The server learns who is at a seed from gossip, and from *polling* it: sending it periodic requests for its id, name and cluster.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +25,7 @@ pub(in crate::replica::lifecycle::membership) struct SeedDiscovery {
     pub(in crate::replica::lifecycle::membership) poll: StatePoller,
 }
 
+/// The server that was last seen at a seed address, by gossip or by polling.
 #[derive(Clone, Copy, Debug)]
 struct SeedReport {
     node: NodeId,
@@ -93,6 +96,7 @@ impl SeedDiscovery {
         self.poll.servers().any(|server| server.peer_addr == addr && server.id != node)
     }
 
+    /// Stores `report`, unless `addr` is not the address of a seed.
     fn record(&mut self, addr: &str, report: SeedReport) {
         if self.seeds.resolved.iter().flatten().any(|seed| seed == addr) {
             self.reported.insert(addr.to_owned(), report);
@@ -117,6 +121,7 @@ impl SeedDiscovery {
         self.other_seed_addrs().filter_map(|addr| Some(&self.poll.response_at(addr)?.from))
     }
 
+    /// Returns whether `addr` is known to lead to this server.
     pub(in crate::replica::lifecycle::membership) fn is_local(&self, addr: &str) -> bool {
         self.node_at(addr) == Some(self.local)
     }
@@ -166,8 +171,7 @@ impl SeedDiscovery {
         &self,
         gossip: &Gossip,
     ) -> bool {
-        // A polled response may be 20 s old, so use it only for a server that gossip does not
-        // track.
+        // Gossip decides for the servers that it tracks, because a polled response may be 20 s old. The response counts only for a member of a cluster that gossip does not track.
         let is_foreign = |server: &ServerDescription| {
             server.cluster().is_some() && gossip.member(server.id).is_none()
         };
@@ -176,8 +180,7 @@ impl SeedDiscovery {
         !self.seeds.all_pass(|addr| self.is_alive(addr, gossip) || has_cluster(addr))
     }
 
-    /// Returns the cluster that each seed has reported, with a flag that is true if the seed has
-    /// none of that cluster's data.
+    /// Returns `(cluster, is_blank)` for each seed that has reported a cluster. `is_blank` means that the seed has stored the cluster's id, but none of its data.
     pub(super) fn reported_clusters(&self) -> impl Iterator<Item = (ClusterId, bool)> {
         self.reported.values().filter_map(|report| Some((report.cluster?, report.is_blank)))
     }

@@ -1,5 +1,8 @@
-//! Decides whether an empty or restored server joins a cluster, bootstraps one, or waits. The first
-//! row that applies wins. The log, `/readyz` and `mokv status` show the reason for a wait.
+//! Decides whether a server without a cluster joins one, bootstraps (creates) one, or waits.
+//!
+//! Such a server is either *empty*, or *restored* from a backup. A *seed* is a configured address at which it looks for other servers. Servers that bootstrap together agree by Paxos on the *first entry* of the cluster's log, which names the initial members.
+//!
+//! The first row that applies wins. The log, `/readyz` and `mokv status` show the reason for a wait.
 //!
 //! | | the server | and | so it |
 //! |---|---|---|---|
@@ -10,8 +13,8 @@
 //! | 5 | is invited by a cluster without a leader | a restore or a ballot is in progress | waits |
 //! | 6 | is invited by one cluster | most seeds report it, or all have responded or timed out | joins it |
 //! | 7 | has seen any cluster | | waits |
-//! | 8 | has no seeds | a cluster has listed or contacted its address, or still may | waits |
-//! | 9 | lists most voters of a cluster | that cluster does not expect it | waits |
+//! | 8 | has no seeds | a cluster has listed or contacted its address, or the server is still listening for that | waits |
+//! | 9 | has most voters of a cluster in its initial member list | that cluster does not expect it | waits |
 //! | 10 | has seen a restored server | | waits |
 //! | 11 | is not configured to bootstrap, or has a directory that forbids it | | waits |
 //! | 12 | expects other initial members | | bootstraps a cluster with them |
@@ -74,6 +77,7 @@ pub(in crate::replica::lifecycle::membership) struct JoinEvidence {
     pub(in crate::replica::lifecycle::membership) dialed_by: Option<ClusterId>,
     /// The addresses of the live servers without a cluster, by id.
     pub(in crate::replica::lifecycle::membership) searching: BTreeMap<NodeId, String>,
+    /// Evidence that an existing cluster uses this server's address, which forbids a bootstrap.
     pub(super) claim: Option<AddressClaim>,
     /// The reason why a seed's responses are ignored, and the name of that seed.
     pub(super) mismatch: Option<(ClusterMismatch, String)>,
@@ -82,6 +86,7 @@ pub(in crate::replica::lifecycle::membership) struct JoinEvidence {
 /// The next action of a server that searches for a cluster.
 #[derive(Debug)]
 pub(in crate::replica::lifecycle::membership) enum SearchStep {
+    /// Become a member of this cluster, which either exists or has just been agreed on.
     Enter(BootstrappedCluster),
     /// Persist this Paxos acceptor state.
     Store(AcceptorState),
@@ -150,11 +155,11 @@ pub(in crate::replica::lifecycle::membership) fn next_step(
 }
 
 impl JoinInputs<'_> {
+    /// Applies the table in the module's documentation, without the rule for non-voters.
     fn decide(&self) -> JoinDecision {
         let known = self.known_clusters();
 
-        // Rows 1 to 3 of the module's table. A restored server joins only once its data is hashed;
-        // before that, the data would count as different from the cluster's, and be quarantined.
+        // Rows 1 to 3 of the module's table. A restored server joins only once its data is hashed. Without the hash, the data would count as different from the cluster's, and be set aside.
         if !self.own.is_hashing() {
             let accepted =
                 self.paxos.accepted().filter(|entry| known.contains(&ClusterId(entry.cluster)));
@@ -293,6 +298,7 @@ impl JoinInputs<'_> {
         self.discovery.poll.servers().filter_map(ServerDescription::as_member)
     }
 
+    /// Returns all clusters that this server has evidence of, whether or not it may join them.
     fn known_clusters(&self) -> BTreeSet<ClusterId> {
         let answering = self.members().map(|member| member.cluster);
         let reported = self.discovery.reported_clusters().map(|(cluster, _)| cluster);
@@ -343,8 +349,7 @@ impl JoinInputs<'_> {
             || self.members().any(|member| member.cluster == cluster && member.has_leader)
     }
 
-    /// Returns whether a majority of the seeds reports `cluster`, or it has dialed this server by
-    /// id. A single stale seed is then not the only evidence for it.
+    /// Returns whether a majority of the seeds reports `cluster`, or `cluster` has dialed this server by its node id. In both cases, the evidence is more than one seed whose report may be stale.
     fn is_confirmed(&self, cluster: ClusterId) -> bool {
         let seeds =
             self.discovery.other_seed_addrs().count() + self.discovery.seeds.unresolved.len();
@@ -366,8 +371,7 @@ fn choice_from_entry(own: &ServerDescription, entry: &ClusterProposal) -> Bootst
     let mut others = configuration.members.iter().filter(|(id, _)| **id != own.id);
     let seed = others.next().map(|(_, member)| member.peer_addr.clone());
 
-    // An initial member that lacks the entry's restored state starts without the entry, and
-    // receives the snapshot from the leader.
+    // An initial member whose store differs from the restored store that the entry names starts without the entry. It receives a snapshot from the leader instead.
     let has_state = own.origin() == entry.origin && own.copy_state() == entry.state;
     let first = (has_state && configuration.contains(own.id)).then_some(configuration);
     BootstrappedCluster { cluster: ClusterId(entry.cluster), initial_configuration: first, seed }

@@ -1,14 +1,15 @@
 //! Checks whether a server without data may join a cluster that it has come into contact with. The
 //! [join decision](super::join_decision) uses the result.
 //!
-//! Members include their member list in each state request and response. With `confirm-joins`, the
-//! server compares that list with its own initial member list:
+//! A *seed* is a configured address at which a server looks for its cluster. The server's *initial member list* has the names and addresses of the members that it is configured to expect. A *reservation* is a cluster's entry for a member that has not joined yet.
+//!
+//! Servers learn about each other through *state requests*. Members include their member list in each such request and response. With `confirm-joins`, the server compares that list with its own initial member list:
 //!
 //! | the cluster | the server |
 //! |---|---|
 //! | has a member or a reservation at the server's address | may join |
-//! | has no member with its name, and only voters that the server lists, as when a chart scales | may join |
-//! | the same, but a minority of the voters has another address than the list has for their names | may join |
+//! | has no member with its name, and only voters that the server lists, as when a Helm chart adds a replica | may join |
+//! | is as in the previous row, except that a minority of the voters has moved to other addresses | may join |
 //! | sends no list, because that member has no log entry yet | may join |
 //! | has a majority of voters that the server lists, or may list once all names are resolved | waits for `MemberAdd` |
 //! | is any other | treats that seed as unreachable |
@@ -50,11 +51,14 @@ const LISTEN_AFTER_DIAL_MS: u64 = 15_000;
 /// and responses that it has received.
 #[derive(Debug, Default)]
 pub(in crate::replica::lifecycle::membership) struct JoinFilter {
+    /// The name of this server, and the addresses by which a cluster may list it.
     own: DiscoveredMember,
     cluster_name: String,
     /// The other servers in this server's initial member list.
     listed: Vec<MemberEntry>,
+    /// `confirm-joins` is set, and this server is not restored from a backup.
     confirm_joins: bool,
+    /// This server is empty, and may bootstrap a cluster without other servers.
     bootstraps_alone: bool,
     /// This server's peer address is not a loopback address, so other machines can dial it.
     is_reachable: bool,
@@ -68,8 +72,7 @@ pub(in crate::replica::lifecycle::membership) struct JoinFilter {
     /// The last member whose request invited this server to join its cluster, and the time of that
     /// request.
     inviter: Option<(ServerDescription, u64)>,
-    /// An existing cluster's claim on this server's address, which prevents a bootstrap. It never
-    /// expires, because a cluster that stops making contact may only be restarting.
+    /// Evidence that an existing cluster uses this server's address, which prevents a bootstrap. It never expires, because a cluster that stops making contact may only be restarting.
     claim: Option<AddressClaim>,
     /// The backup hash of the last restored server that sent a request.
     restored_origin: Option<u64>,
@@ -166,8 +169,7 @@ impl JoinFilter {
         }
     }
 
-    /// Records another server's state request. A request from a member may claim this server's
-    /// address, or invite this server to join.
+    /// Records another server's state request. A request from a member may show that its cluster uses this server's address, or invite this server to join that cluster.
     pub(in crate::replica::lifecycle::membership) fn record_request(
         &mut self,
         request: &DiscoveryRequest,
@@ -224,8 +226,7 @@ impl JoinFilter {
         self.inviter.as_ref().map(|(inviter, _)| inviter)
     }
 
-    /// Returns any existing cluster's claim on this server's address. Returns `None` unless this
-    /// server would bootstrap without seeds.
+    /// Returns the evidence that an existing cluster uses this server's address, or `Unknown` while the server is still listening for such a cluster. Always returns `None` unless this server would bootstrap without seeds.
     pub(super) fn claim(&self, discovery: &SeedDiscovery, now_ms: u64) -> Option<AddressClaim> {
         if !self.bootstraps_without_seeds(discovery) {
             return None;
@@ -288,8 +289,7 @@ impl JoinFilter {
         address_book: &AddressBook,
     ) -> Option<ClusterMismatch> {
         let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter));
-        // A reservation with this server's name does not make the name taken, because the leader
-        // assigns it to this server.
+        // A member entry that is only reserved under this server's name does not make the name taken, because the leader assigns that entry to this server when it joins.
         let is_name_free =
             members.iter().all(|member| member.is_reservation || member.name != self.own.name);
         let names_all = voters.iter().all(|voter| self.addrs_of(&voter.name).next().is_some());
@@ -302,8 +302,7 @@ impl JoinFilter {
             return None;
         }
 
-        // Different spellings of an address may delay a join, but must never allow a second
-        // cluster. So while a lookup is pending or has failed, assume that the addresses match.
+        // `Unlisted` makes this server wait, whereas `Unrelated` may let it bootstrap a second cluster. Two spellings of one address must never cause that. So while a DNS lookup is pending or has failed, assume that the addresses match.
         let is_pending = self.addrs_to_resolve(members).any(|addr| address_book.is_pending(&addr));
         let may_be_listed = voters.iter().filter(|voter| {
             self.lists(voter, *cluster, address_book)
@@ -338,6 +337,7 @@ impl JoinFilter {
             .flat_map(MemberEntry::addrs)
     }
 
+    /// Returns whether `member` has one of this server's addresses, in any spelling.
     fn is_own_addr(&self, member: &DiscoveredMember, address_book: &AddressBook) -> bool {
         member
             .addrs

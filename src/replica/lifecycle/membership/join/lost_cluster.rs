@@ -2,9 +2,8 @@
 //!
 //! A *blank* member has stored a cluster id, but no log entry, snapshot or vote, so it has nothing
 //! to lose. The stored id prevents it from bootstrapping or joining another cluster. It therefore
-//! keeps polling its seeds, and abandons the id once their responses show that the cluster is lost.
-//! It then needs a new node id, because gossip and quarantined files assume that a node id belongs
-//! to only one cluster.
+//! keeps polling its *seeds*, the configured addresses of other servers, and abandons the id once their responses show that the cluster is lost.
+//! It then needs a new node id, because gossip and the files that a server sets aside assume that a node id belongs to only one cluster.
 
 use std::collections::BTreeSet;
 
@@ -48,8 +47,7 @@ impl ClusterLossTimer {
     }
 }
 
-/// Returns why this member of `cluster` has received no data from a leader yet, if the leader's
-/// peer info or the seeds' responses show a reason.
+/// Returns why this member of `cluster` has received no data from a leader yet, if it knows: a leader has reported that it does not expect this server, or the seeds' responses show a reason.
 pub(in crate::replica::lifecycle::membership) fn waiting_reason<R>(
     cluster: ClusterId,
     discovery: &SeedDiscovery,
@@ -86,11 +84,11 @@ pub(in crate::replica::lifecycle::membership) fn is_blank(raft: &Raft) -> bool {
 }
 
 fn is_blank_and_leaderless(raft: &Raft) -> bool {
-    is_blank(raft) && raft.leadership().1.is_none()
+    let (_, leader) = raft.leadership();
+    is_blank(raft) && leader.is_none()
 }
 
-/// Returns whether `cluster` appears to be lost. No seed may have its data. In addition, either all
-/// seeds respond and report the same of their own seeds, or another cluster is taking its place.
+/// Returns whether `cluster` appears to be lost. That requires that no responding seed has its data, and one of two proofs that no data is out of reach. Either all seeds respond, and those that belong to `cluster` find no data at their own seeds. Or a seed shows that another cluster is taking its place.
 pub(in crate::replica::lifecycle::membership) fn is_lost(
     cluster: ClusterId,
     discovery: &SeedDiscovery,

@@ -1,8 +1,7 @@
 //! Brings a server that has no cluster into one. The server either joins an existing cluster, or
 //! bootstraps a new one with other servers.
 //!
-//! The main risk is a second cluster beside the first, so a server never bootstraps while one of
-//! its seeds is unreachable.
+//! A *seed* is a configured address at which a server looks for other servers. The main risk is a second cluster beside the first, so an empty server does not bootstrap while an unreachable seed may belong to a cluster. The exception is a majority of an initial member list, which may proceed after a wait.
 //!
 //! | file | what it does |
 //! |---|---|

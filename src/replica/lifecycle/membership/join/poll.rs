@@ -1,4 +1,6 @@
 //! Polls other servers for their state at intervals, and keeps their latest responses.
+//!
+//! A *state request* asks the server at an address for its id, name and cluster, and for its Paxos state if it takes part in a bootstrap. A response is kept until a later request goes unanswered, so the stored responses show which servers are reachable now.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +20,11 @@ const REQUEST_TIMEOUT_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub(in crate::replica::lifecycle::membership) struct StatePoller {
     peers: BTreeMap<String, PolledServer>,
+    /// The time until which `BUSY_INTERVAL_MS` applies.
     busy_until_ms: u64,
 }
 
+/// The last request to one address, and the latest response from it.
 #[derive(Debug, Default)]
 struct PolledServer {
     requested_ms: Option<u64>,
@@ -47,15 +51,13 @@ impl StatePoller {
             let peer = self.peers.entry((*addr).clone()).or_default();
             let pause_ms = match (peer.has_ended, peer.has_responded) {
                 (false, _) => REQUEST_TIMEOUT_MS,
-                // A server that is hidden from gossip rejects gossip exchanges, and that failure
-                // may arrive before its response to the state request. Wait the full interval, so
-                // that the response is not dropped.
+                // The failure may be that of a gossip exchange with the same address, because some servers reject gossip until they have a cluster. The response to the state request may still arrive. Wait the full interval, because the next request would discard the stored response.
                 (true, false) if peer.response.is_some() => INTERVAL_MS,
                 (true, _) if now_ms < self.busy_until_ms => BUSY_INTERVAL_MS,
                 (true, _) => INTERVAL_MS,
             };
             if peer.requested_ms.is_none_or(|at_ms| now_ms >= at_ms + pause_ms) {
-                let response = peer.response.take().filter(|_| peer.has_responded);
+                let response = if peer.has_responded { peer.response.take() } else { None };
                 let previous_request_ms = peer.requested_ms;
                 *peer = PolledServer {
                     requested_ms: Some(now_ms),
@@ -98,8 +100,7 @@ impl StatePoller {
         }
     }
 
-    /// Updates the stored response of a server with the Paxos acceptor state from its own request,
-    /// if that state is newer.
+    /// Copies the Paxos acceptor state that `requester` has sent in a request into the stored response of that server, if the state is newer.
     pub(super) fn update_from_request(&mut self, requester: &ServerDescription) {
         let Some(asked) = requester.acceptor() else { return };
         for response in self.peers.values_mut().filter_map(|peer| peer.response.as_mut()) {

@@ -3,6 +3,8 @@
 //!
 //! The simulated servers have no gossip and no Raft. Once a server has entered a cluster, it only
 //! responds to state requests as a member.
+//!
+//! "Seed" has two meanings here. `seed` is the number from which a run derives its random choices. `seeds` are the servers that each server contacts first. A server's index, `at`, also serves as its name and its address.
 #![allow(missing_docs, reason = "the name of a search says what it checks")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,22 +26,28 @@ use crate::types::{
     JoinedState, LifecycleState, NodeId, RestoredCopy, RestoredState, ServerDescription,
 };
 
+/// The number of random runs of each search.
 const RANDOM_SEEDS: u64 = 120;
 const TICK_MS: u64 = 100;
 /// The length of the initial phase, in which servers start and faults are injected.
 const FAULTS_MS: u64 = 30_000;
 /// The time by which all servers must have a cluster.
 const END_MS: u64 = FAULTS_MS + 60_000;
+/// The hash of the backup that all restored servers share.
 const ORIGIN: u64 = 7;
 
+/// One simulated server.
 struct SimulatedJoiner {
     own: ServerDescription,
     /// The state of its restored data, or `None` if it is empty.
     copy: Option<RestoredState>,
+    /// The Paxos acceptor state that survives a crash.
     disk: AcceptorState,
     /// The number of times it has started. Events for an earlier process are ignored.
     incarnation: u32,
+    /// The state of its running process: the last reason for waiting, the Paxos state, and the responses of other servers. `None` while the server is down, and once it has a cluster.
     search: Option<Box<(Option<ClusterWaitReason>, BootstrapPaxos, SeedDiscovery)>>,
+    /// The cluster that it has entered.
     cluster_choice: Option<BootstrappedCluster>,
     /// The server's side of a network partition. Only servers with the same number reach each
     /// other.
@@ -50,14 +58,19 @@ struct SimulatedJoiner {
 type JoinerProcess = (usize, u32);
 
 enum BootstrapEvent {
+    /// The server with this index starts a new process.
     Start(usize),
     Tick(JoinerProcess),
+    /// The process's write of this acceptor state becomes durable.
     Stored(JoinerProcess, AcceptorState),
+    /// A request from the process arrives at the server with this index.
     Request(JoinerProcess, usize, Bytes),
+    /// The process receives the response of the server with this index, or `None` if the exchange failed.
     Response(JoinerProcess, usize, Option<Bytes>),
     Fault,
 }
 
+/// One simulation of a bootstrap.
 struct BootstrapRun {
     bootstrap: BootstrapPolicy,
     /// The number of seeds. Every server uses the servers with the lowest indexes as its seeds.
@@ -66,6 +79,7 @@ struct BootstrapRun {
     /// The maximum duration of a disk write.
     disk_ms: u64,
     servers: Vec<SimulatedJoiner>,
+    /// The pending events, by due time and a random number that breaks ties.
     events: BTreeMap<(u64, u64), BootstrapEvent>,
     prng: Prng,
     now_ms: u64,
@@ -151,6 +165,7 @@ impl BootstrapRun {
         self.viable()
     }
 
+    /// Returns the clusters that a majority of their voters has entered. Asserts that the members of each cluster have the same first configuration.
     fn viable(&self) -> BTreeSet<ClusterId> {
         let found = || {
             self.servers
@@ -338,6 +353,7 @@ impl BootstrapRun {
         }
     }
 
+    /// Returns the response of the server `at` to a state request, or `None` if it is down.
     fn answer(&mut self, at: usize, requester: &DiscoveryRequest) -> Option<DiscoveryReply> {
         let now_ms = self.now_ms;
         let server = &self.servers[at];
@@ -367,7 +383,9 @@ impl BootstrapRun {
         let process = (at, server.incarnation);
         let (_, paxos, discovery) = self.search(process)?;
         let (answer, acceptor) = paxos.handle_request(requester, discovery, now_ms);
-        acceptor.into_iter().for_each(|acceptor| self.store(process, acceptor));
+        if let Some(acceptor) = acceptor {
+        self.store(process, acceptor);
+        }
         Some(answer)
     }
 
@@ -392,16 +410,20 @@ impl BootstrapRun {
         }
     }
 
+    /// Returns the state of a process, or `None` if it has crashed or has entered a cluster.
     fn search(
         &mut self,
         (at, incarnation): JoinerProcess,
     ) -> Option<&mut (Option<ClusterWaitReason>, BootstrapPaxos, SeedDiscovery)> {
-        let server =
-            Some(&mut self.servers[at]).filter(|server| server.incarnation == incarnation)?;
+        let server = &mut self.servers[at];
+        if server.incarnation != incarnation {
+        return None;
+        }
         server.search.as_deref_mut()
     }
 }
 
+/// Returns a run of two to five servers that all have the same initial member list.
 fn listed(seed: u64) -> BootstrapRun {
     let count = 2 + seed as usize % 4;
     BootstrapRun::new(seed, BootstrapPolicy::Majority(count), count, count)

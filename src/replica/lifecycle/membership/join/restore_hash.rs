@@ -1,5 +1,7 @@
 //! Hashes a restored store, so that the initial members of a restored cluster can check whether
 //! they have the same state.
+//!
+//! The hash is computed in steps, from *pages*: the consecutive parts in which a snapshot reads the store.
 
 use crate::store::{ReaderKind, StateHash, Store, StoreView};
 use crate::types::RestoredState;

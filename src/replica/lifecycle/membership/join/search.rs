@@ -1,5 +1,7 @@
 //! Drives a server's search for a cluster: gathers the inputs of the [join
 //! decision](super::join_decision), and executes its steps.
+//!
+//! The server polls its *seeds*, the configured addresses of other servers, with *state requests*, which ask for their id, name and cluster. It then joins a cluster, or agrees on a new one with other servers by Paxos. A *restored* server has the data of a backup, which the code calls its *copy*. It hashes that data first, so that the initial members can compare theirs.
 
 use super::bootstrap_participants::BootstrapSettings;
 use super::bootstrap_paxos::{ABSENT_SERVERS_WAIT_MS, BootstrapPaxos};
@@ -29,8 +31,7 @@ pub(in crate::replica::lifecycle::membership) struct ClusterSearch {
     since_ms: u64,
     /// A cluster that has dialed this server by its node id, and so has it in its configuration.
     pub(in crate::replica::lifecycle::membership) dialed_by: Option<ClusterId>,
-    /// This server is restored, and has not found a majority for the bootstrap within the usual
-    /// wait.
+    /// This server is restored from a backup, and has not found a majority for the bootstrap within the time that it waits for absent servers.
     pub(in crate::replica::lifecycle::membership) lacks_restore_quorum: bool,
     pub(in crate::replica::lifecycle::membership) paxos: BootstrapPaxos,
     hasher: Option<RestoredStoreHasher>,
@@ -68,8 +69,7 @@ impl ClusterSearch {
             copy.state = Some(state);
             self.hasher = None;
 
-            // The store is loaded now, so its access control is known. That is early enough,
-            // because this server starts no ballot before the hash is complete.
+            // Only now is the store loaded, so only now is it known whether it has access control. That is early enough, because this server starts no ballot before the hash is complete.
             self.paxos.settings.admits_only_seeds =
                 store.auth().is_enabled() && !config.settings.membership.open_joins;
         }
@@ -119,6 +119,7 @@ impl ClusterSearch {
         None
     }
 
+    /// Records why this server cannot enter a cluster yet, and logs the reason once it has lasted.
     fn wait<R>(
         &mut self,
         reason: ClusterWaitReason,
@@ -152,6 +153,7 @@ impl ClusterSearch {
         );
     }
 
+    /// Collects the inputs of the join decision from gossip, the peer links and the join filter.
     fn evidence<R>(
         &self,
         discovery: &SeedDiscovery,
@@ -186,9 +188,7 @@ impl ClusterSearch {
 
 /// Persists the Paxos acceptor state.
 ///
-/// Once this server accepts an entry, other servers may choose it without this server learning of
-/// that. So in a migration, the guard file is written first: etcd must no longer start on this
-/// directory and help to thaw the cluster that the entry replaces.
+/// Once this server accepts a first entry, other servers may choose that entry without this server learning of it. So in a migration from etcd, this first writes the guard file, which keeps etcd from starting on this directory. Otherwise etcd could help its old cluster to accept writes again, beside the new cluster.
 fn store_ballot<R>(acceptor: AcceptorState, cx: &mut MembershipContext<'_, R>) {
     if acceptor.entry.is_some() && cx.config.start.restored.iter().any(|copy| copy.etcd_id != 0) {
         cx.output.push(ReplicaAction::WriteEtcdGuard);

@@ -1,6 +1,8 @@
 //! Decides whether a membership change is allowed. All rules for such changes are in this file,
 //! whether the request comes from a server, an operator, etcd's member API or the leader itself.
 //!
+//! A *seed* is a configured address at which a server looks for its cluster. A server's *peer info* is the message with its URLs and settings. A *member entry* is a row of etcd's member list, and a *reservation* is such an entry for a server that has not joined yet. The *dead-member timeout* is `dead-server-timeout-ms`. A server with corrupt data *heals* by rejoining under a new id.
+//!
 //! # Joining
 //!
 //! - A new server has no data, so a quorum that counted it could stall. It therefore joins as a
@@ -15,9 +17,7 @@
 //!   [expected](super::expected_servers) server joins.
 //! - If `MemberAdd` or the bootstrap has reserved a member id for a server, the server takes that
 //!   id when it joins.
-//! - If a seed's host name does not resolve, the leader keeps dead non-voters, because that seed
-//!   may be one of them, which would make it a [standby](super::standby). A full cluster removes
-//!   one such non-voter to admit a new server.
+//! - A [standby](super::standby) is a non-voter among the leader's seeds, and stays a member even while it is dead. If a seed's host name does not resolve, any dead non-voter may be that seed, so the leader keeps them. A full cluster removes one such non-voter to admit a new server.
 //!
 //! # Voting
 //!
@@ -174,6 +174,7 @@ fn assert_safe(view: &MembershipView<'_>, target: &Configuration) {
     }
 }
 
+/// Returns the change that adds a new server as a learner. The server must wait until the leader has its store format and peer info, and has resolved the addresses that may match a reservation.
 fn join(view: &MembershipView<'_>, id: NodeId, member: &ClusterMember) -> MembershipDecision {
     let latest_format = view.formats.get(&id).copied();
     let peer_info = view.peer_infos.get(&id);
@@ -197,6 +198,7 @@ fn join(view: &MembershipView<'_>, id: NodeId, member: &ClusterMember) -> Member
     Ok(MembershipProposal { target, reason: format!("{} joins as a learner", member.name) })
 }
 
+/// Returns the change that adds a server with corrupt data as a learner, under its new id. The server needs `copy_bytes` of free disk space.
 fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> MembershipDecision {
     let free_mib = request.free_bytes >> 20;
     let needed_mib = copy_bytes.div_ceil(1 << 20);
@@ -319,8 +321,7 @@ fn with_learner(
         .filter_map(|old| target.member_list.entry_of(*old))
         .find(|entry| entry.is_learner);
 
-    // A healing member may still have its settings from before an `etcdctl member update`, so it
-    // inherits the updated member entry.
+    // A server that rejoins with corrupt data may still advertise its URLs from before an `etcdctl member update`. It inherits the updated member entry of its old member, so that the update is not lost.
     let mut member_entries =
         view.members_with_name(&member.name, id).filter_map(|old| target.member_list.entry_of(old));
     let moved =
@@ -331,10 +332,11 @@ fn with_learner(
         ..member_entry.clone()
     });
 
-    old_learners.into_iter().for_each(|old| target.remove(old));
+    for old in old_learners {
+    target.remove(old);
+    }
     take_reservation(view, id, member, &mut target);
-    // Lift the bar on these URLs. `MemberAdd` may have lifted it only for another spelling of the
-    // same address.
+    // `MemberRemove` may have barred these URLs from joining. Lift that bar here, because `MemberAdd` may have lifted it only for another spelling of the same address.
     target.member_list.unban(urls);
     if target.member_list.entry_of(id).is_none() {
         target.member_list.entries.extend(inherited);
@@ -396,6 +398,7 @@ fn has_listed_url(view: &MembershipView<'_>, urls: &[String], except: Option<u64
         })
 }
 
+/// Returns the change that makes the learner `id` a voter. It takes the vote of a member with its name, or else of a dead voter, or else becomes an additional voter.
 fn promote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
     let name = view.name(id);
     let mut target = with_voter(view, id)?;
@@ -444,6 +447,7 @@ fn with_voter(view: &MembershipView<'_>, id: NodeId) -> Result<Configuration, Me
     Ok(target)
 }
 
+/// Returns the change that makes the member `id` a learner, because it is dead or has the setting `non-voter`.
 fn demote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
     check_can_lose(view, id, view.policy.min_voters)?;
     let mut target = view.configuration.clone();
@@ -479,6 +483,7 @@ fn check_can_lose(
     }
 }
 
+/// Returns the change that removes the member `id`. If a requested removal would leave too few voters, the same change gives the vote to a learner.
 fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> MembershipDecision {
     let is_forced =
         matches!(cause, RemovalCause::Requested { is_forced: true } | RemovalCause::RemovedByApi);
@@ -620,8 +625,7 @@ fn apply_api_change(view: &MembershipView<'_>, change: &MemberChange) -> Members
     }
 }
 
-/// Validates the peer URLs of an add or update request, and returns the configuration in which they
-/// are no longer barred. Fails if they are malformed, or if another member has one of them.
+/// Validates the peer URLs of an add or update request, and returns the configuration in which servers with these URLs may join again, even after a `MemberRemove`. Fails if the URLs are malformed, or if another member has one of them.
 fn with_unbarred_urls(
     view: &MembershipView<'_>,
     change: &MemberChange,

@@ -9,16 +9,16 @@
 //! | is at the address of a reservation | `MemberAdd` has named it |
 //! | is at the address of one of the leader's seeds | the members start one by one, or after a recovery |
 //! | has the name of a member or a reservation | it replaces a machine |
-//! | rejoins automatically after the dead-member timeout removed it | a long outage |
+//! | rejoins automatically after `dead-server-timeout-ms` removed it | a long outage |
+//!
+//! A *reservation* is a member entry for a server that has not joined yet. A *seed* is a configured address at which a server looks for its cluster.
 //!
 //! A server reports its own name and address, so this check only stops accidents and casual copies.
 //! Only TLS stops a forged peer. The initial members of a restored cluster receive all keys too, so
 //! the [bootstrap](crate::replica::lifecycle::membership::join::bootstrap_paxos) has a similar
 //! rule.
 //!
-//! The leader lists the servers that it rejects in its peer info, so that they can report why they
-//! wait. They receive it because they have a link to the leader, even if all their seeds are
-//! followers.
+//! The leader lists the servers that it rejects in its *peer info*, the status message that it sends over every link, so that they can report why they wait. A rejected server has a link to the leader, and so receives that list even if all its seeds are followers.
 
 use super::view::{JoinGate, MembershipView};
 use crate::types::{ClusterMember, NodeId};

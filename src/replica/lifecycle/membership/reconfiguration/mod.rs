@@ -8,7 +8,7 @@
 //! | `admission` | accepts or rejects a change, whether the policy or an operator has asked for it |
 //! | `rejection` | names the reasons for a rejection, and converts them into errors and events |
 //! | `expected_servers` | keeps unknown servers out of a cluster that has access control |
-//! | `standby` | distinguishes standbys from other dead non-voters |
+//! | `standby` | finds the non-voters that the leader's settings name as seeds, which stay members while they are dead |
 
 pub(in crate::replica) mod admission;
 pub(super) mod expected_servers;

@@ -11,8 +11,7 @@
 //! ```
 //!
 //! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
-//! restarts or crashes stays a member. The leader notifies a removed server, which quarantines its
-//! data, and can return only under a new id.
+//! restarts or crashes stays a member. The leader notifies a removed server, which sets its data aside, and can return only under a new id.
 //!
 //! A new server takes the vote of a dead voter in one joint change. The dead member stays a
 //! learner, so it keeps its data if it only reboots.
@@ -23,6 +22,8 @@
 //! replacement if the number of voters is even and `min-voters` remain; it gets the vote back if it
 //! returns. With `dead-server-timeout-ms: 0`, as under etcd's flags, a dead voter keeps its vote
 //! until it is removed.
+//!
+//! The leader also records the new addresses and URLs of members. A member that has moved may be a *copy*: a second server that runs on a copy of the original member's data directory. A member *keeps up* if it has stored entries from this leader and has responded recently.
 
 use std::collections::BTreeSet;
 
@@ -95,8 +96,7 @@ impl MembershipView<'_> {
         }) && self.configuration.voters.iter().any(is_successor)
     }
 
-    /// Returns the addresses that must be resolved to decide which reservations the joining servers
-    /// take, which of those servers are expected, and which dead non-voters are seeds.
+    /// Returns the addresses that the leader must resolve for its next decisions: which reserved member entry a joining server takes, whether that server may join under access control, and whether a dead non-voter is one of the leader's seeds and so stays a member.
     pub(crate) fn addrs_to_resolve(&self) -> BTreeSet<String> {
         let Configuration { members, member_list, .. } = self.configuration;
         let dead = members
@@ -160,9 +160,7 @@ impl MembershipView<'_> {
     /// Returns the members that must still respond before a leader that has moved may record new
     /// addresses.
     ///
-    /// The leader and its followers may all be copies of another cluster's data directories. With
-    /// their addresses in the configuration, they would no longer be restricted, and would dial the
-    /// original members after a restart.
+    /// The leader and its followers may all run on copies of another cluster's data directories. A server that has moved does not dial the addresses in its configuration until its own new address is recorded there. If that happened early, the copies would dial the original members after a restart.
     fn members_blocking_move(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { voters, learners, .. } = self.configuration;
         let is_moving = |id: &NodeId| {
@@ -171,8 +169,7 @@ impl MembershipView<'_> {
                 .is_some_and(|server| self.policy.is_moving(server, self.configuration))
         };
         let may_be_copy = is_moving(&self.local);
-        // A voter that is still at its recorded address is not a copy. If there is such a voter, a
-        // dead learner must not delay the address change.
+        // A voter that is still at its recorded address does not run on a copied data directory. Its presence shows that this is the real cluster, so a dead learner need not delay the address change.
         let awaits_learners = voters.iter().all(is_moving);
         let members = voters.iter().chain(learners.iter().filter(move |_| awaits_learners));
         members.copied().filter(move |id| may_be_copy && self.confirmed_gossip_entry(*id).is_none())
@@ -190,9 +187,7 @@ impl MembershipView<'_> {
             .filter(|server| server.state == gossip::GossipState::Alive && is_confirmed)
     }
 
-    /// Returns the change that records the new addresses of all moved members. It must be a single
-    /// entry: a copy that restarted with only its own new address recorded would dial the original
-    /// members.
+    /// Returns the change that records the new addresses of all moved members. It must be a single log entry, because the moved servers may run on copied data directories. One that restarted with only its own new address recorded would dial the original members at their old addresses.
     fn address_change(&self) -> Option<MembershipProposal> {
         let mut moved = Vec::new();
         let mut names = Vec::new();

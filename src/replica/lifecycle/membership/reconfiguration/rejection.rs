@@ -1,5 +1,7 @@
 //! The reasons why [admission](super::admission) rejects a membership change, and their conversions
 //! into heal responses, API errors and log events.
+//!
+//! A server with corrupt data asks to *heal*: to rejoin under a new id, and copy the data again. The *format* is the version of the store that a server's release supports.
 
 use thiserror::Error;
 
@@ -95,8 +97,7 @@ pub enum LeaveError {
 }
 
 impl MembershipRejection {
-    /// Converts this rejection into the response to a heal request. Unless the rejection is final,
-    /// the server keeps retrying.
+    /// Converts this rejection into the decision and the message for a server with corrupt data that has asked to rejoin. Unless the rejection is final, that server keeps retrying.
     pub(crate) fn to_heal_answer(&self) -> (HealDecision, String) {
         let is_final =
             matches!(self, Self::RemovedByApi | Self::NoSpace { .. } | Self::FormatTooOld { .. });

@@ -1,8 +1,6 @@
-//! Decides which dead non-voters are standbys, which the dead-member timeout must not remove.
+//! Decides which dead non-voters are standbys, which `dead-server-timeout-ms` must not remove.
 //!
-//! A *standby* is a non-voter that is one of the leader's seeds. It stays a member however long it
-//! is unreachable, because after a forced recovery on the standby, it can fence only a cluster that
-//! still lists it.
+//! A *standby* is a non-voter that is one of the leader's *seeds*, the peer addresses in its settings. If the voters are lost, an operator can force a new cluster from the standby. The standby then tells returning members of the old cluster to stop, but that works only if the old cluster still lists it. So a standby stays a member however long it is unreachable.
 //!
 //! A seed whose host name does not resolve may be obsolete, or may be a standby during a DNS
 //! outage. So the dead non-voters that such a seed could refer to stay too, but only until a full

@@ -1,5 +1,14 @@
 //! Collects what a server has observed about the members, from Raft, gossip and peer info, for
 //! decisions on membership changes.
+//!
+//! | a member | if it |
+//! |---|---|
+//! | *keeps up* | has stored entries from this leader, and has responded within three election timeouts |
+//! | has *caught up* | keeps up, and has almost the whole log |
+//! | is *silent* for some time | has not responded to the leader for that time |
+//! | is *dead* | is silent, and gossip does not report it as live |
+//!
+//! A server's *peer info* is the message with its URLs and settings. A *reservation* is a member entry for a server that has not joined yet. A server with corrupt data *heals* by rejoining as a learner under a new id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +32,7 @@ const RECENT_HEARTBEATS: u64 = 5;
 /// A dead voter may lose its vote once it has been silent for this long. An ordinary restart is
 /// faster, and so does not cost the vote.
 pub(super) const DEMOTION_DELAY_MS: u64 = 10_000;
-/// A learner that is to replace a member of the same name counts as healing until it has been
-/// silent for this long.
+/// A learner that is to replace a member of the same name is assumed to be still recovering from corrupt data, until it has been silent for this long.
 pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
 
 /// A request to remove a member.
@@ -128,8 +136,7 @@ impl MembershipView<'_> {
 
     /// Returns whether a member has been dead for `dead_server_timeout_ms`.
     pub(super) fn is_long_dead(&self, id: NodeId) -> bool {
-        // A healing server is a learner that does not gossip until it learns that it was admitted.
-        // Give it extra time.
+        // A server that rejoins because of corrupt data is a learner that does not gossip until it learns that it was admitted. Give it extra time, or it would be removed before it starts.
         let may_heal = !self.gossip.contains_key(&id) && self.configuration.learners.contains(&id);
         self.is_dead_for(
             id,
@@ -165,8 +172,7 @@ impl MembershipView<'_> {
                 self.peer_infos.get(id).is_some_and(|peer_info| peer_info.is_draining);
             let is_silent =
                 self.followers.get(id).is_some_and(|peer| peer.last_contact_ms <= since_ms);
-            // Limit the wait, because gossip may keep reporting a voter as alive that the leader
-            // cannot reach. That voter would never count as dead.
+            // Stop counting a voter as failing after a while. Gossip may keep reporting a voter as alive that the leader cannot reach. That voter would never count as dead, and would block the learner's promotion forever.
             (is_stopping || is_silent) && self.silent_ms(*id) < 2 * DEMOTION_DELAY_MS
         };
 
@@ -222,6 +228,7 @@ impl MembershipView<'_> {
         [own, reserved].concat()
     }
 
+    /// Returns `addr`, and the addresses of the peer URLs that the server `id` has reported.
     fn addrs_of(&self, id: NodeId, addr: &str) -> Vec<String> {
         let peer_info = self.peer_infos.get(&id).into_iter();
         peer_info
@@ -230,6 +237,7 @@ impl MembershipView<'_> {
             .collect()
     }
 
+    /// Returns the time since `id` last responded to the leader, or 0 if it is not a follower.
     pub(super) fn silent_ms(&self, id: NodeId) -> u64 {
         let last = self.followers.get(&id).map_or(self.now_ms, |follower| follower.last_contact_ms);
         self.now_ms.saturating_sub(last)
@@ -253,6 +261,7 @@ impl MembershipView<'_> {
         )
     }
 
+    /// Returns the peer info that `node` has sent, or else one that is derived from its addresses.
     pub(in crate::replica::lifecycle::membership) fn peer_info_of(&self, node: NodeId) -> PeerInfo {
         self.peer_infos.get(&node).copied().cloned().unwrap_or_else(|| self.derived_peer_info(node))
     }
@@ -273,6 +282,7 @@ impl MembershipView<'_> {
             .map(|(other, _)| *other)
     }
 
+    /// Returns whether `id` is this server, is alive according to gossip, or has responded recently.
     pub(super) fn may_be_alive(&self, id: NodeId) -> bool {
         id == self.local
             || self.gossip.get(&id).is_some_and(|member| member.state == gossip::GossipState::Alive)
@@ -280,6 +290,7 @@ impl MembershipView<'_> {
                 && self.silent_ms(id) < contact_timeout_ms(&self.timing)
     }
 
+    /// Returns whether `id` is this server, or has stored entries from this leader and has responded recently.
     pub(super) fn keeps_up(&self, id: NodeId) -> bool {
         id == self.local
             || self
@@ -338,6 +349,7 @@ pub(crate) fn is_following(follower: &PeerStatus, timing: &AdaptiveTiming, now_m
         && now_ms < follower.last_contact_ms + contact_timeout_ms(timing)
 }
 
+/// Returns how long a member counts as in contact after its last response.
 pub(in crate::replica::lifecycle::membership) fn contact_timeout_ms(
     timing: &AdaptiveTiming,
 ) -> u64 {

@@ -1,5 +1,7 @@
 //! Defines the file system interface to a data directory, and helpers that change small files in it
 //! durably.
+//!
+//! A *marker file* is a small file that records one fact for later starts. The directory may also hold etcd's files, which a start *imports*. They are either restored by `etcdutl`, or *frozen*: `mokv migrate freeze` has stopped all writes to them. Their *fingerprint* shows whether etcd has changed them since the import.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -90,8 +92,7 @@ pub struct EtcdFiles {
     /// directory](crate::replica::lifecycle::startup::MemberDir::DataDir). Release 0.3.0 touches
     /// that file at each start.
     pub is_newer: bool,
-    /// Release 0.3.0 may have started last, and ignored these files: the top of the data directory
-    /// has no `log-end` file that is as new as its `identity`.
+    /// Release 0.3.0 may have been the last to start here, and may have ignored these files. Only later releases write the `log-end` file, and the top of the data directory has none that is as new as its `identity` file.
     pub may_be_ignored: bool,
     /// etcd's log is in a separate `--wal-dir`. A fingerprint that a restore or release 0.4.0 has
     /// recorded does not cover such a log.
@@ -132,8 +133,7 @@ pub struct RestoreInput {
 }
 
 impl EtcdMember {
-    /// Records the sender of a request as a peer to ask, if etcd's database lists no other member
-    /// and the sender has a leader.
+    /// Adds `requester` to the other members, whom the start asks whether they have migrated from etcd. Does so only if etcd's database lists no other member, and `requester` has a leader.
     pub(in crate::replica::lifecycle::startup) fn record_requester(
         &mut self,
         requester: ServerDescription,
@@ -145,6 +145,7 @@ impl EtcdMember {
 }
 
 impl EtcdFiles {
+    /// Returns whether etcd's keys are present, according to their half of the fingerprint.
     pub(in crate::replica::lifecycle::startup) fn has_keys(self) -> bool {
         self.fingerprint >> 32 != 0
     }
@@ -164,25 +165,29 @@ impl EtcdFiles {
     }
 }
 
-/// Presents one folder of a data directory as the `DiskReader` that the storage layer reads.
+/// Presents one folder of a data directory as the `DiskReader` that the storage layer reads. The fields are the data directory, and the path of the folder within it.
 #[derive(Debug)]
 pub struct FolderDisk<'a, F>(pub &'a F, pub &'a str);
 
 impl<F: DataDirFiles> DiskReader for FolderDisk<'_, F> {
     fn list(&self) -> io::Result<Vec<String>> {
-        self.0.names(self.1)
+        let FolderDisk(files, dir) = *self;
+        files.names(dir)
     }
 
     fn len_bytes(&self, file: FileName) -> io::Result<u64> {
-        self.0.len_bytes(&join(self.1, &file.to_string()))
+        let FolderDisk(files, dir) = *self;
+        files.len_bytes(&join(dir, &file.to_string()))
     }
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        self.0.read_at(&join(self.1, &file.to_string()), offset, len_bytes)
+        let FolderDisk(files, dir) = *self;
+        files.read_at(&join(dir, &file.to_string()), offset, len_bytes)
     }
 
     fn is_writable(&self, file: FileName) -> bool {
-        self.0.is_writable(&join(self.1, &file.to_string()))
+        let FolderDisk(files, dir) = *self;
+        files.is_writable(&join(dir, &file.to_string()))
     }
 }
 
@@ -190,6 +195,7 @@ pub(in crate::replica::lifecycle::startup) fn join(dir: &str, name: &str) -> Str
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
 
+/// Splits `path` into its folder and its last name.
 fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
@@ -218,6 +224,7 @@ pub(in crate::replica::lifecycle::startup) trait DurableFileOps:
         Ok(path.is_empty() || self.names(dir)?.iter().any(|entry| entry == name))
     }
 
+    /// Returns the contents of a marker file, or `None` if it does not exist.
     fn read_marker(&self, path: &str) -> io::Result<Option<Vec<u8>>> {
         self.exists(path)?.then(|| self.read_at(path, 0, MAX_MARKER_BYTES)).transpose()
     }
@@ -231,7 +238,7 @@ pub(in crate::replica::lifecycle::startup) trait DurableFileOps:
         if dir.is_empty() {
             return Ok(());
         }
-        let parent = split(dir).0;
+        let (parent, _) = split(dir);
         self.make_dirs(parent)?;
         if !self.exists(dir)? {
             self.execute(&FileOp::MakeDir(dir.to_owned()))?;
@@ -242,7 +249,7 @@ pub(in crate::replica::lifecycle::startup) trait DurableFileOps:
     /// Creates an empty file durably. An empty file needs no data block, so this also works on a
     /// full disk.
     fn create_marker(&mut self, path: &str) -> io::Result<()> {
-        let dir = split(path).0;
+        let (dir, _) = split(path);
         self.make_dirs(dir)?;
         self.execute(&FileOp::Put(path.to_owned(), Bytes::new()))?;
         self.sync(dir)
@@ -254,14 +261,16 @@ pub(in crate::replica::lifecycle::startup) trait DurableFileOps:
         let part = format!("{path}.part");
         self.execute(&FileOp::Put(part.clone(), bytes.into()))?;
         self.execute(&FileOp::Rename { from: part, to: path.to_owned() })?;
-        self.sync(split(path).0)
+        let (dir, _) = split(path);
+        self.sync(dir)
     }
 
     /// Removes a file or a folder, if it exists.
     fn remove_if_exists(&mut self, path: &str) -> io::Result<()> {
         if self.exists(path)? {
             self.execute(&FileOp::Remove(path.to_owned()))?;
-            self.sync(split(path).0)?;
+            let (dir, _) = split(path);
+            self.sync(dir)?;
         }
         Ok(())
     }

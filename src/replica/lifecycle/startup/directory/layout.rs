@@ -1,6 +1,8 @@
 //! Defines the names and contents of all files in a data directory, other than those of `storage`.
 //! Most are *marker files*, which record one fact for later starts.
 //!
+//! The *member directory* is the folder with a member's log and snapshots. A *quarantine* is a folder into which the files of an earlier server were moved. A *forced recovery* makes a new cluster from a single member. mökv can also *import* the data that etcd has left in the same directory.
+//!
 //! ```text
 //!  DATA_DIR
 //!  +-- member/             etcd's folder, which its tools delete, copy and replace
@@ -24,9 +26,7 @@ use crate::replica::action::BootstrappedCluster;
 use crate::storage::FileName;
 use crate::types::{ClusterId, Configuration, NodeId};
 
-/// Marker file: this directory has belonged to a cluster, so its server must not bootstrap an empty
-/// one. A quarantine directory is not enough as evidence, because operators delete those to free
-/// space.
+/// Marker file: this directory has belonged to a cluster, so its server must not bootstrap an empty one. The folder with the earlier server's files is not enough as evidence, because operators delete such folders to free space.
 pub(in crate::replica::lifecycle::startup) const FORMER_MEMBER: &str = "former-member";
 /// Marker file: the server was configured to join a cluster, and has none of its data yet. The file
 /// lists the seeds, one per line.
@@ -53,8 +53,7 @@ pub(in crate::replica::lifecycle::startup) const QUOTA_ENFORCED: &str = "quota-e
 
 /// Marker file: `MemberRemove` has removed the member, so no server may start in this directory.
 pub(in crate::replica::lifecycle::startup) const REMOVED_BY_API: &str = "member/removed";
-/// Marker file: the restore by `etcdutl` was imported. A second restore of the same backup replaces
-/// the folder and so deletes this marker, which makes it recognizable as new.
+/// Marker file: the restore by `etcdutl` was imported. A second restore replaces the folder and so deletes this marker. That restore is thus recognized as new, even if it is of the same backup.
 pub(super) const RESTORE_IMPORTED: &str = "member/snap/imported";
 /// The marker file with which release 0.3.0 records an imported restore. It counts only while it is
 /// empty.

@@ -10,8 +10,9 @@
 //! A crash during a change of state leaves the directory interrupted, and the next start finishes
 //! the change.
 //!
-//! Quarantined data may be the last copy. So it is deleted only by the operator, or by this server
-//! once it is a voter of the same cluster and has caught up.
+//! A server *quarantines* the files of an earlier server by moving them into a subdirectory. Quarantined data may be the last copy. So it is deleted only by the operator, or by this server once it is a voter of the same cluster and has caught up.
+//!
+//! The *member directory* is the folder with a member's log and snapshots. New files are first *staged* in a separate folder, and then *switched* into place. A *marker file* records one fact for later starts. A member is *fenced* once a forced recovery on another member has replaced its cluster. An etcd is *frozen* for a migration if it accepts no writes, and *thawed* if it accepts them again.
 
 use std::fmt;
 use std::io;
@@ -34,8 +35,11 @@ pub(in crate::replica::lifecycle::startup) enum DirState {
     InterruptedSwitch(MemberDir),
     /// Both `DATA_DIR` and `DATA_DIR/member/mokv` contain the data of a member.
     TwoMembers,
+    /// `etcdutl` has restored a snapshot here, which is not imported yet.
     RestoredByEtcdutl,
+    /// etcd was frozen for a migration, and its data is not imported yet.
     FrozenEtcd,
+    /// etcd has data here that is neither frozen nor imported.
     UsedByEtcd(EtcdFiles),
     /// `MemberRemove` has removed the member.
     Removed,
@@ -44,16 +48,18 @@ pub(in crate::replica::lifecycle::startup) enum DirState {
     Fenced(String),
     /// The marker file that describes the restored data cannot be parsed, for this reason.
     CorruptRestore(String),
-    /// The data was restored for `listed` members. The second field has the cluster to enter, once
-    /// the server has bootstrapped or found it.
+    /// The data was restored for `listed` members. `cluster_choice` is the cluster to enter, once the server has bootstrapped or found it.
     Restored {
         listed: usize,
         cluster_choice: Option<Box<BootstrappedCluster>>,
     },
+    /// The server has set its earlier data aside, and is copying the data from the other members.
     Healing,
+    /// The server is a member of this cluster.
     Member(ClusterId),
     /// There is data, but its ids cannot be read.
     Unidentified,
+    /// An earlier server here has belonged to a cluster, and the current one has none.
     FormerMember,
     /// A server has started here, but has not entered a cluster.
     Searching,
@@ -183,8 +189,7 @@ impl DataDirScan {
     fn has_imported(&self, record: Option<u64>, is_restore_imported: bool) -> bool {
         let Some(etcd) = self.etcd else { return false };
         match record {
-            // etcd was thawed after the import, so the import is outdated. The fingerprint could
-            // miss that, because it covers only a part of etcd's log.
+            // etcd was frozen at the import, but has accepted writes again since, so the import is outdated. The fingerprint could miss that, because it covers only a part of etcd's log.
             _ if self.frozen_import().is_some() && !self.is_frozen() => false,
             _ if self.legacy.has_imported => true,
             Some(record) => etcd.is_unchanged(record) && (is_restore_imported || !etcd.is_restored),
@@ -199,6 +204,7 @@ impl DataDirScan {
         }
     }
 
+    /// Returns the first variant of `DirState` that applies to this directory.
     fn classify(&self, files: &impl DataDirFiles) -> io::Result<DirState> {
         let fence_text = files.read_marker(&self.member_dir.path(layout::FENCED))?;
         let cluster_choice = files.read_marker(&self.member_dir.path(layout::CHOSEN_CLUSTER))?;
@@ -248,8 +254,7 @@ impl DataDirScan {
         self.legacy.has_forced_backup && !is_preceded
     }
 
-    /// Classifies a directory by the member's own data, once interrupted changes, etcd's files, a
-    /// removal and a fence are ruled out.
+    /// Classifies a directory by the member's own data. The caller has ruled out interrupted changes, files of etcd that are not imported, a removal, and a forced recovery that replaced the cluster.
     fn classify_data(&self, cluster_choice: Option<BootstrappedCluster>) -> DirState {
         match (&self.restored, self.identity) {
             (Some(Err(cause)), _) => DirState::CorruptRestore(cause.clone()),
@@ -338,8 +343,7 @@ fn read_joining(
     Ok(mark.map(|text| String::from_utf8_lossy(&text).lines().map(str::to_owned).collect()))
 }
 
-/// Reads the marker file that describes restored data. Returns `None` if it is missing, or is left
-/// over from a server other than `identity`.
+/// Reads the marker file that describes restored data. Returns `None` if it is missing, or is left over from a server other than `identity`. The inner error is the reason why it cannot be parsed.
 fn read_restored(
     files: &impl DataDirFiles,
     member_dir: MemberDir,
@@ -380,9 +384,7 @@ pub fn find_member_dir(files: &impl DataDirFiles, preferred: MemberDir) -> io::R
 /// Returns the quarantine directories whose data the server `identity` is copying again from its
 /// cluster.
 ///
-/// Only that server may delete them, once it votes and has caught up. While it has no cluster, all
-/// quarantines of corrupt or replaced data are returned, because any of them may belong to the
-/// cluster that it will join.
+/// Only that server may delete them, once it votes and has caught up. While the server has no cluster, this returns all quarantines of corrupt or replaced data, because any of them may belong to the cluster that it will join.
 ///
 /// # Errors
 /// When the member directory cannot be listed.
@@ -430,6 +432,7 @@ pub fn quarantined(
     files.names(member_dir.relative_path())?.iter().filter(is_left).map(measure).collect()
 }
 
+/// Returns the member directory and the path of a quarantine that a crash has interrupted, if any.
 fn unfinished_quarantine(files: &impl DataDirFiles) -> io::Result<Option<(MemberDir, String)>> {
     for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
         for name in files
@@ -445,6 +448,7 @@ fn unfinished_quarantine(files: &impl DataDirFiles) -> io::Result<Option<(Member
     Ok(None)
 }
 
+/// Returns the state of the first staging folder that exists.
 fn staged(files: &impl DataDirFiles) -> io::Result<StagingProgress> {
     for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
         let dir = member_dir.path(layout::STAGED);

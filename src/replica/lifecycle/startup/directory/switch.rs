@@ -1,6 +1,8 @@
 //! Replaces a member's files in a crash-safe way: moves the old files into a quarantine directory,
 //! and the staged files into their place.
 //!
+//! A *quarantine directory* is a subfolder that keeps the files of an earlier server. The *staged* files are those of the new member, which are written to `mokv-incoming/` first. `ready` and `moving` are *marker files* in that folder, which record the progress.
+//!
 //! ```text
 //!   write mokv-incoming/ ──> ready ──> quarantine the old files ──> moving ──> move the new files in
 //!   a start deletes it       a start continues from here on
@@ -35,12 +37,9 @@ pub(in crate::replica::lifecycle::startup) fn unused_quarantine(
     Ok(QuarantineDir::Left(node))
 }
 
-/// Deletes the files that recovery does not read: spare segments, unfinished snapshots and older
-/// snapshots. A member keeps enough space for one more snapshot, so the next server's data then
-/// fits next to the quarantine.
+/// Deletes the files that recovery does not read: spare segments, unfinished snapshots and older snapshots. A member keeps enough space for one more snapshot, so the next server's data then fits next to the remaining files.
 ///
-/// The quarantine may be the last copy of some writes. If the newest snapshot or the log is
-/// corrupt, a salvage may need the older snapshots, so they are kept.
+/// These files may be the last copy of some writes. So the older snapshots are kept if the newest snapshot or the log is corrupt, because a salvage may need them.
 pub(in crate::replica::lifecycle::startup) fn remove_excess_files(
     files: &mut impl DataDirFiles,
     member_dir: MemberDir,
@@ -85,6 +84,7 @@ pub(in crate::replica::lifecycle::startup) fn move_to_quarantine(
     Ok(path)
 }
 
+/// Moves the member's remaining files into the quarantine directory at `path`, and marks it as complete.
 pub(in crate::replica::lifecycle::startup) fn finish_quarantine(
     files: &mut impl DataDirFiles,
     member_dir: MemberDir,
@@ -155,8 +155,7 @@ pub(in crate::replica::lifecycle::startup) fn mark_restore_imported(
     Ok(())
 }
 
-/// Quarantines or deletes the data files in `member_dir`, and deletes the marker files that
-/// describe them. Returns `quarantine` if any files were moved there.
+/// Moves the data files in `member_dir` into `quarantine`, or deletes them if that is `None`. Also deletes the marker files that describe them. Returns `quarantine` if any files were moved there.
 fn retire(
     files: &mut impl DataDirFiles,
     member_dir: MemberDir,
