@@ -1,6 +1,8 @@
 //! Defines the outputs of a replica: responses to client requests, actions and log events. A
 //! replica does no I/O itself, so the driver (`server/executor/driver.rs`) executes its actions, in
 //! order.
+//!
+//! Some actions make the server *heal*: it quarantines its files, by moving them aside within its data directory, and gets a new copy of the data from its peers. A server is *fenced* when it has learned that a forced recovery has replaced its cluster; it must then stop serving. *Seeds* are the configured addresses through which a server finds its cluster.
 
 use bytes::Bytes;
 
@@ -29,7 +31,7 @@ pub enum ReplicaResponse<R> {
     Serve(Vec<R>),
     /// These writes are committed and applied, with these results.
     Written(Vec<(R, ApplyOutcome)>),
-    /// These requests have failed.
+    /// These requests have failed, for this reason.
     Failed(Vec<R>, RequestFailure),
     /// This server cannot serve these requests, so their clients should try another member. The
     /// requests had no effect.
@@ -89,7 +91,7 @@ pub enum ReplicaAction {
         id: NodeId,
     },
     /// Resolve the configured seeds and these members' addresses, then pass
-    /// [`ResolvedSeeds`](super::ReplicaInput::Seeds).
+    /// [`Seeds`](super::ReplicaInput::Seeds).
     ResolveSeeds {
         /// `host:port` of the members in the latest configuration.
         members: Vec<String>,
@@ -102,8 +104,7 @@ pub enum ReplicaAction {
         /// The id of the cluster.
         cluster: ClusterId,
     },
-    /// [Record](super::lifecycle::startup::end) this shutdown reason in the data directory, and end
-    /// the process. A removed server drains its requests first; any other stops at once.
+    /// [Record](super::lifecycle::startup::end) this shutdown reason in the data directory, and end the process. A removed server first responds to its pending requests; any other stops at once.
     Shutdown(ShutdownReason),
     /// End the process at once. An older process runs with this server's identity, and both would
     /// vote under one id.
@@ -126,8 +127,7 @@ pub enum ReplicaAction {
         /// The last entry of the log.
         last: Index,
     },
-    /// Delete the quarantined corrupt files. This server has caught up, so they are no longer
-    /// needed.
+    /// Delete the corrupt files that this server moved aside before it fetched a new copy of the data. It has now caught up, so they are no longer needed.
     Healed,
     /// Delete these quarantine directories, which hold this server's data from before a
     /// [`RejoinPlan`]. The server has caught up with the same cluster again, so that data is no
@@ -136,8 +136,7 @@ pub enum ReplicaAction {
     /// Call [`guard`](super::lifecycle::startup::guard) before any later action. It writes a file
     /// that keeps etcd from starting in this data directory.
     WriteEtcdGuard,
-    /// End the process at once. Healing cannot complete, because the disk has no space for a new
-    /// copy of the data beside the quarantined corrupt files.
+    /// End the process at once. This server cannot replace its corrupt data, because the disk has no space for a new copy beside the corrupt files that were moved aside.
     NoSpaceToHeal,
     /// End the process at once. The leader has sent data in this format, which only a later release
     /// supports.
@@ -155,8 +154,7 @@ pub enum ShutdownReason {
     /// This server was removed from its cluster. Its log may have entries that the cluster lacks,
     /// so it may only return as a new server.
     Removed(AfterRemoval),
-    /// This server is fenced, because another cluster has replaced its own. The text explains this
-    /// to the operator.
+    /// This server must stop serving, because a forced recovery has replaced its cluster with a new one. The text explains this to the operator.
     Fenced(String),
     /// This server has restored data, and has now bootstrapped or discovered its cluster. The
     /// process restarts to enter it.
@@ -166,7 +164,7 @@ pub enum ShutdownReason {
     RestartEmpty(Option<ClusterId>),
 }
 
-/// The next step of a removed server, once it has quarantined its files.
+/// The next step of a removed server, once it has moved its files aside into a quarantine directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AfterRemoval {
     /// Exit with success. If the server is started again, it joins as a new server.
@@ -218,12 +216,11 @@ pub enum TraceStep {
     Persisted(ReadyNumber),
     /// A committed entry is passed on to be applied.
     Applied(Entry),
-    /// After the entry at this index, the keys and the history of the store had these hashes.
+    /// After the entry at this index, the store had these hashes: first that of its keys, then that of its history.
     Hashed(Index, StateHash, StateHash),
-    /// A local snapshot begins, with a new view of the store.
+    /// A local snapshot begins, and opens a view: a paginated read of the store at one revision.
     ViewOpened,
-    /// The local snapshot includes these key versions. The last page also carries the snapshot's
-    /// first readable revision and its last revision.
+    /// The local snapshot has read a page with these key versions. For the last page only, the second field holds the snapshot's first readable revision and its last revision.
     ViewPageRead(Vec<Version>, Option<(Revision, Revision)>),
     /// The replica creates a cluster with this first entry.
     Bootstrapping(HardState, Entry),
@@ -310,17 +307,17 @@ pub enum ReplicaEvent {
         /// The time from the start of the snapshot until it was durable.
         took_ms: u64,
     },
-    /// The disk is full, so a snapshot of this server's store was dropped. It is retried later.
+    /// The disk is full, so this server's own snapshot at this index was dropped. It is retried later.
     SnapshotAbandoned(Index),
     /// A snapshot from the leader was installed.
     SnapshotInstalled(SnapshotMeta),
     /// A snapshot from the leader was dropped.
     SnapshotRejected(SnapshotRejection),
-    /// A snapshot from the leader is corrupt and will be dropped.
+    /// A snapshot from the leader is corrupt and will be dropped. The text describes the corruption.
     CorruptSnapshot(String),
     /// A check for corruption has a result.
     Integrity(IntegrityEvent),
-    /// The alarms changed.
+    /// The alarms for full memory, an exceeded quota or a full disk have changed.
     Alarms {
         /// The alarms that are raised now.
         alarms: CapacityAlarms,

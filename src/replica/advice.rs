@@ -1,5 +1,7 @@
 //! The troubleshooting advice that the log, `/readyz` and `mokv status` show. The texts name the
 //! flags that the server was started with: mökv's own, or etcd's.
+//!
+//! The advice covers a server that has no cluster yet ([`ClusterWaitReason`]), and a member in a special situation ([`AdviceNote`]). *Seeds* are the configured addresses through which a server finds its cluster. To *bootstrap* is to create a new cluster. A new address is *unconfirmed* while the server cannot tell whether it was moved, or runs on a copy of another member's data directory.
 
 use super::failure::SPENT_FORCE_REMEDY;
 use super::wait_reason::ClusterWaitReason;
@@ -47,7 +49,7 @@ impl Default for FlagNames {
     }
 }
 
-/// A special situation of one server, which needs other advice than the usual.
+/// A special situation of one server, for which the operator gets specific advice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum AdviceNote {
     /// `force-new-cluster` is still set but is ignored, because it has already been applied or

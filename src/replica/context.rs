@@ -10,11 +10,10 @@ use crate::types::{NodeId, Term};
 /// A term, and its leader if that is known.
 pub(crate) type LeaderEpoch = (Term, Option<NodeId>);
 
-/// The term and the leader that the replica last observed. Raft itself may be ahead of this until
-/// the next `advance`.
+/// The term and the leader that the replica last observed. They are updated once per `Replica::advance`, so Raft itself may already know a later term or leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeadershipView {
-    /// This server.
+    /// The id of this server.
     pub(crate) local: NodeId,
     pub(crate) term: Term,
     pub(crate) leader: Option<NodeId>,
@@ -32,6 +31,7 @@ impl LeadershipView {
         self.leader == Some(self.local)
     }
 
+    /// Returns the term and its leader as one value, which changes whenever either does.
     pub(crate) fn epoch(&self) -> LeaderEpoch {
         (self.term, self.leader)
     }

@@ -1,4 +1,4 @@
-//! Defines the reads of files that a replica requests.
+//! Defines the file reads that a replica requests. A replica does no I/O itself: its driver executes each read, and returns the request together with the result.
 
 use crate::raft::{LogRead, SnapshotRead};
 use crate::storage::{FileName, LogExtent};
@@ -25,9 +25,9 @@ pub(super) enum ReadPurpose {
     Load,
     /// The file is verified in the background.
     Scrub,
-    /// Raft needs entries.
+    /// Raft needs entries that are no longer in memory, from this part of a log segment.
     Log(LogRead, LogExtent),
-    /// A starting server scans the rest of its log for reads of old revisions.
+    /// A starting server scans the rest of its log for transactions that read old revisions, whose history it must keep.
     Scan(LogExtent),
 }
 

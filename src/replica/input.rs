@@ -1,4 +1,4 @@
-//! The events that a driver passes to a replica.
+//! Defines the events that a replica receives. A replica does no I/O itself, so its driver reports what happens on the network, on the disk and in the process.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,8 +27,7 @@ pub enum ReplicaInput {
     DialRefused(NodeId),
     /// A dial of a peer has failed for another reason than a refused connection.
     DialFailed(NodeId),
-    /// The server at the address of a peer belongs to a new cluster, which a forced recovery has
-    /// created from that peer's data. This server may have to fence itself.
+    /// The server at the address of a peer belongs to a new cluster, which a forced recovery has created from that peer's data. This server may have to fence itself: stop serving, because its cluster was replaced.
     Fenced(NodeId, SuccessorCluster),
     /// A member of another cluster has dialed this server.
     /// [`predecessor_for`](super::Replica::predecessor_for) returns the response to send.
@@ -53,7 +52,7 @@ pub enum ReplicaInput {
     /// The result of [`ReplicaAction::LookUp`](super::ReplicaAction::LookUp). A name that does not
     /// resolve has no address.
     Addresses(BTreeMap<String, Vec<SocketAddr>>),
-    /// The write in flight of a queue is durable.
+    /// The write in flight of this disk queue is durable.
     DiskDone(DiskQueue),
     /// The write in flight of a queue has failed because the disk is full.
     DiskFull(DiskQueue, DiskOp),

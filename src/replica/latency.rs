@@ -2,18 +2,14 @@
 //! what is slow.
 //!
 //! ```text
-//!   durable writes of the log ──┬──> Timing: the timeouts of Raft, gossip, links and calls
+//!   durable writes of the log ──┬──> AdaptiveTiming: the timeouts of Raft, gossip, links and calls
 //!   round trips of gossip ──────┤
 //!   messages that arrive slowly ┴──> SlowComponents: the log, the status and the metrics
 //! ```
 //!
-//! A timer that fires late shows that this process was paused. That time is not held against any
-//! peer.
+//! A timer that fires late shows that this process was paused. The pause does not count towards the timeouts for peers, which could not be heard meanwhile.
 //!
-//! One slow disk delays no write while its store runs ahead of it, by up to 8 MiB.
-//! `mokv_raft_applied_index` minus `mokv_raft_durable_index` is that distance in entries. A leader
-//! transfers leadership if its disk then delays the writes, or is the only full one. If all disks
-//! are slow together, as on shared storage, writes wait and reads go on.
+//! A server may apply committed entries up to 8 MiB ahead of its own disk, so one slow disk delays no write at first. `mokv_raft_applied_index` minus `mokv_raft_durable_index` is that distance in entries. Once a leader reaches that limit, its disk is the *bottleneck* of the cluster. It transfers leadership if that lasts, or if its disk is the only full one. If all disks are slow together, as on shared storage, writes wait and reads go on.
 
 use super::action::ReplicaEvent;
 use super::output::ReplicaOutput;
@@ -41,12 +37,14 @@ const MAX_SAMPLE_MS: u64 = 50;
 /// The latency measurements of this server's disk and links, and the pauses of its process.
 #[derive(Debug, Default)]
 pub(crate) struct LatencyMonitor {
-    /// The time of the driver's last call.
+    /// The time at which the driver last called the replica.
     now_ms: u64,
     /// The time by which the driver must call again.
     due_ms: Option<u64>,
-    /// The start and the end of the last pause.
-    pause_ms: (u64, u64),
+    /// The start of the last pause of the process.
+    paused_at_ms: u64,
+    /// The end of the last pause of the process.
+    resumed_at_ms: u64,
     /// The start of the durable write of the log that is in flight.
     flush_began_ms: Option<u64>,
     /// The duration of the last completed durable write of the log.
@@ -57,15 +55,18 @@ pub(crate) struct LatencyMonitor {
     /// The time at which `bottleneck_ms` was last updated.
     sampled_ms: u64,
     slow_components: SlowComponents,
-    /// The times until which the disk and the link are reported as slow.
-    slow_until_ms: (u64, u64),
+    /// The time until which the disk is reported as slow.
+    slow_disk_until_ms: u64,
+    /// The time until which a link is reported as slow.
+    slow_link_until_ms: u64,
+    /// The value of `slow_components` at the last report. Only changes are logged.
     logged: SlowComponents,
-    /// The calls that the transport has counted.
+    /// Statistics of the client calls that this server has completed.
     traffic: TrafficStats,
 }
 
 impl LatencyMonitor {
-    /// Returns the time of the driver's last call.
+    /// Returns the time at which the driver last called the replica.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms
     }
@@ -94,7 +95,8 @@ impl LatencyMonitor {
         self.now_ms = now_ms;
         let due_ms = self.due_ms.filter(|due_ms| now_ms > due_ms + MAX_LATE_MS)?;
         self.due_ms = Some(now_ms);
-        self.pause_ms = (due_ms, now_ms);
+        self.paused_at_ms = due_ms;
+        self.resumed_at_ms = now_ms;
         Some(now_ms - due_ms)
     }
 
@@ -146,8 +148,8 @@ impl LatencyMonitor {
             self.record_disk_latency(age_ms, now_ms);
         }
 
-        self.slow_components.disk_ms.take_if(|_| now_ms >= self.slow_until_ms.0);
-        self.slow_components.link.take_if(|_| now_ms >= self.slow_until_ms.1);
+        self.slow_components.disk_ms.take_if(|_| now_ms >= self.slow_disk_until_ms);
+        self.slow_components.link.take_if(|_| now_ms >= self.slow_link_until_ms);
 
         let before = std::mem::replace(&mut self.logged, self.slow_components);
         let now = self.slow_components;
@@ -162,15 +164,15 @@ impl LatencyMonitor {
     /// Returns how long the durable write in flight has taken so far. Just after a pause of the
     /// process, the pause is excluded, because the write may have completed at its start.
     fn flush_age_ms(&self, now_ms: u64) -> Option<u64> {
-        let (paused_at_ms, resumed_at_ms) = self.pause_ms;
-        let until_ms = if now_ms <= resumed_at_ms + MAX_LATE_MS { paused_at_ms } else { now_ms };
+        let has_just_resumed = now_ms <= self.resumed_at_ms + MAX_LATE_MS;
+        let until_ms = if has_just_resumed { self.paused_at_ms } else { now_ms };
         Some(until_ms.saturating_sub(self.flush_began_ms?))
     }
 
     fn record_disk_latency(&mut self, took_ms: u64, now_ms: u64) {
         if took_ms >= STALLED_DISK_MS || took_ms.min(self.last_flush_ms) >= SLOW_DISK_MS {
             self.slow_components.disk_ms = Some(took_ms);
-            self.slow_until_ms.0 = now_ms + SLOW_REPORT_MS;
+            self.slow_disk_until_ms = now_ms + SLOW_REPORT_MS;
         }
     }
 
@@ -179,7 +181,7 @@ impl LatencyMonitor {
     pub(crate) fn record_link_latency(&mut self, took_ms: u64, peer: NodeId, now_ms: u64) {
         if took_ms >= SLOW_LINK_MS {
             self.slow_components.link = Some((took_ms, peer));
-            self.slow_until_ms.1 = now_ms + SLOW_REPORT_MS;
+            self.slow_link_until_ms = now_ms + SLOW_REPORT_MS;
         }
     }
 }

@@ -19,15 +19,15 @@
 //! | module | type | what it does |
 //! |---|---|---|
 //! | `node` | [`Replica`] | owns the components, runs them in order, and has the logic that spans several |
-//! | `startup` | | decides what a start does with the data directory, before a replica exists |
-//! | `membership` | `ClusterMembership` | joins or bootstraps a cluster; fences a replaced one; tracks requests to leave and to change members; decides on membership changes |
+//! | `lifecycle::startup` | | decides what a start does with the data directory, before a replica exists |
+//! | `lifecycle::membership` | `ClusterMembership` | joins or creates a cluster; stops a member whose cluster a forced recovery has replaced; tracks requests to leave and to change members; decides on membership changes |
 //! | `disk` | `ReplicaPersistence` | writes and reads the log and the snapshots; finds corruption in the files |
-//! | `apply` | `StoreApplier` | applies committed entries to the store; compacts, upgrades and compares it; logs the ticks by which leases expire |
+//! | `apply` | `StoreApplier` | applies committed entries to the store; compacts it, upgrades its format, and compares its hash with the other members'; logs the elapsed time by which leases expire |
 //! | `requests` | `PendingRequests` | tracks the writes and reads of clients from admission to response; forwards writes |
 //! | `flow` | `FlowControl` | decides when a write may enter and when a batch may be sent, and gives the reason for a wait |
 //! | `capacity` | `CapacityMonitor` | decides whether memory, quotas and disks have capacity for puts; raises alarms |
 //! | `context` | `ReplicaContext` | passes the shared state to a component: the configuration, the leadership, Raft, the peers and the output |
-//! | `peers` | `PeerTable` | keeps one record for each other server |
+//! | `peers` | `PeerTable` | keeps the state of the link to each other server, and what that server has reported |
 //! | `latency` | `LatencyMonitor` | measures disk and link latencies and process pauses, for the timeouts and for operators |
 //! | `output` | `ReplicaOutput` | queues actions and responses |
 //! | `log` | `LogWriter` | orders and groups the writes of the log |

@@ -1,4 +1,4 @@
-//! Queues the actions and the responses of a replica until the driver takes them.
+//! Queues the outputs of a replica until its driver, which does all I/O, takes them. *Actions* are effects to execute, such as a message to send or a disk write. *Responses* are the outcomes of client requests.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -22,7 +22,7 @@ const BAD_MESSAGE_LOG_INTERVAL_MS: u64 = 1_000;
 pub(crate) struct ReplicaOutput<R> {
     actions: VecDeque<ReplicaAction>,
     responses: VecDeque<ReplicaResponse<R>>,
-    /// See [`ReplicaTuning::traces`](super::ReplicaTuning::traces).
+    /// Set if internal steps are emitted for the simulator's checks.
     traces: bool,
     /// No invalid peer message is logged before this time.
     log_bad_message_at_ms: u64,
@@ -75,6 +75,7 @@ impl<R> ReplicaOutput<R> {
         self.push(ReplicaAction::Event(event));
     }
 
+    /// Queues the result of a check for corruption as a log event.
     pub(crate) fn integrity(&mut self, event: IntegrityEvent) {
         self.event(ReplicaEvent::Integrity(event));
     }
@@ -94,10 +95,12 @@ impl<R> ReplicaOutput<R> {
         }
     }
 
+    /// Signals that these linearizable reads may now be served from the store.
     pub(crate) fn serve(&mut self, replies: Vec<R>) {
         self.responses.push_back(ReplicaResponse::Serve(replies));
     }
 
+    /// Responds to applied writes with their results.
     pub(crate) fn written(&mut self, written: Vec<(R, ApplyOutcome)>) {
         if !written.is_empty() {
             self.responses.push_back(ReplicaResponse::Written(written));

@@ -1,4 +1,4 @@
-//! Defines the state that a replica reports.
+//! Defines the state that a replica reports about itself and the other members, for status calls and metrics.
 
 use strum::{AsRefStr, VariantArray};
 
@@ -66,7 +66,7 @@ pub struct ReplicaStatus {
     /// A summary of the store, or `None` while the store is being recovered: see
     /// [`has_caught_up`](super::Replica::has_caught_up).
     pub store_summary: Option<StoreSummary>,
-    /// The reason why the replica is not ready.
+    /// The reason why the replica is not ready, or `None` if it is.
     pub not_ready_reason: Option<NotReadyReason>,
     /// The latencies of the disk and the links, if they are slow.
     pub slow_components: SlowComponents,
@@ -148,6 +148,7 @@ impl CapacityAlarms {
         [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
     }
 
+    /// Decodes the alarms that `to_bytes` has encoded.
     pub(super) fn from_bytes([memory, disk]: [u8; 2]) -> CapacityAlarms {
         CapacityAlarms { memory: memory > 0, quota: memory > 1, disk: disk > 0 }
     }

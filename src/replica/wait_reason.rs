@@ -1,5 +1,7 @@
 //! Defines the reasons why a server has no cluster yet. `advice.rs` has the texts that the operator
 //! sees.
+//!
+//! *Seeds* are the configured addresses through which a server finds its cluster. To *bootstrap* is to create a new cluster; the servers that do so together are its *initial members*, and agree on it through Paxos. A server has *entered* a cluster once it has stored the cluster's id, which comes before a leader admits it. "The named" server is the one whose name the variant holds.
 
 /// The reason why a server has no cluster yet, or has not received its cluster's data. Each
 /// variant's doc also states the remedy.

@@ -6,8 +6,9 @@
 //!          ── HashOutcome ──────────────> a member that differs from a majority stops and heals
 //! ```
 //!
-//! The request precedes all later entries on the link, so no member has applied past its index. A
-//! comparison therefore needs no entry in the log.
+//! One such exchange is a *round*. A *view* is a paginated read of the store at one revision, so the member can go on applying entries while it hashes. A member that *heals* replaces its data with a copy from its peers.
+//!
+//! The request precedes all later entries on the link, so no member has applied past its index. A comparison therefore needs no entry in the log.
 //!
 //! If stores differ and no hash has a majority of the voters, all members raise the alarm `CORRUPT`
 //! and keep their data. The leader repeats the comparison until a majority agrees. A member that
@@ -29,7 +30,7 @@ use crate::types::{CorruptionAlarm, HashCheckOutcome, Index, NodeId, StoreHash};
 
 /// The amount of the store that is hashed in one step. That takes a few tenths of a millisecond.
 const PAGE_BYTES: usize = 128 << 10;
-/// The pause after each page.
+/// The pause after each hashed page of the store, which leaves time for clients.
 const PAGE_PAUSE_MS: u64 = 2;
 /// The base time for which the leader waits for the members' hashes. It grows with the size of the
 /// store.
@@ -59,7 +60,7 @@ pub(super) struct StoreComparison {
     requested_ms: u64,
     /// The alarm in the last comparison outcome.
     alarm: CorruptionAlarm,
-    /// The value of [`StoreApplier::is_corrupt`] that was logged last.
+    /// The value of [`StoreApplier::is_corrupt`] that was logged last. Only a change is logged.
     logged_is_corrupt: bool,
     /// The earliest time at which this follower reports its corrupt store to the leader again.
     report_at_ms: u64,
@@ -70,14 +71,12 @@ pub(super) struct StoreComparison {
     repeat_at_ms: u64,
     /// The time at which this leader last saw a majority agree.
     agreed_ms: Option<u64>,
-    /// Set if a comparison should start now, because a server that wants to heal waits for a
-    /// majority to agree.
+    /// Set if a comparison should start now. A server with corrupt data wants a new copy from this cluster, and waits until a majority has agreed on a hash.
     is_requested: bool,
     /// The members whose stores differed or were corrupt. They may return from a restart with the
     /// same corruption, so they are compared again.
     suspects: BTreeSet<NodeId>,
-    /// The requests for snapshot chunks that are held back while the stores are in dispute, by
-    /// follower.
+    /// The requests for snapshot chunks, by follower, that are held back while the stores differ and no hash has a majority.
     held_chunks: BTreeMap<NodeId, SnapshotRead>,
 }
 
@@ -95,6 +94,7 @@ struct HashJob {
 #[derive(Debug)]
 struct ComparisonRound {
     index: Index,
+    /// The members whose hash has not arrived yet.
     waiting: BTreeSet<NodeId>,
     responses: BTreeMap<NodeId, StoreHash>,
     resend_at_ms: u64,
@@ -129,8 +129,7 @@ impl<R> StoreApplier<R> {
         self.comparison.is_requested |= self.comparison.round.is_none();
     }
 
-    /// Returns the request for a snapshot chunk if it may be served now. While the stores are in
-    /// dispute, holds the request back and returns `None`.
+    /// Returns the request for a snapshot chunk if it may be served now. While the stores differ and no hash has a majority, this server's store may be the wrong one, so the request is held back and the result is `None`.
     pub(crate) fn admit_chunk(&mut self, request: SnapshotRead) -> Option<SnapshotRead> {
         if self.comparison.alarm != CorruptionAlarm::NoMajorityHash {
             return Some(request);
@@ -139,9 +138,7 @@ impl<R> StoreApplier<R> {
         None
     }
 
-    /// Drives hash comparisons, and logs a change of the alarm. The leader begins or ends a round
-    /// if that is due. Returns the outcome if a round has just ended; it has been sent to the other
-    /// members.
+    /// Drives hash comparisons, and logs a change of the alarm `CORRUPT`. The leader begins or ends a comparison round if that is due, and a follower reports its corrupt store. Returns the outcome if a round has just ended; it has been sent to the other members.
     pub(crate) fn compare_stores(
         &mut self,
         requests: &PendingRequests<R>,
@@ -186,6 +183,7 @@ impl<R> StoreApplier<R> {
         None
     }
 
+    /// Returns whether the leader should begin a comparison: one was requested, an earlier problem is unresolved, or the periodic check is due.
     fn is_round_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
         let StoreComparison { requested_ms, repeat_at_ms, is_requested, suspects, .. } =
             &self.comparison;
@@ -196,6 +194,7 @@ impl<R> StoreApplier<R> {
             || cx.config.is_check_due(*requested_ms, now_ms)
     }
 
+    /// Asks all connected members, including this leader, for the hash of their store at the last index of the log.
     fn begin_round(
         &mut self,
         requests: &PendingRequests<R>,
@@ -217,7 +216,9 @@ impl<R> StoreApplier<R> {
             deadline_ms: now_ms + RESPONSE_TIMEOUT_MS + self.hashing_time_ms(),
         });
 
-        others.into_iter().for_each(|to| cx.output.send(to, PeerMessage::HashRequest(index.0)));
+        for to in others {
+        cx.output.send(to, PeerMessage::HashRequest(index.0));
+        }
         self.hash_requested(cx.leadership.local, index, requests, cx, now_ms);
     }
 
@@ -264,8 +265,7 @@ impl<R> StoreApplier<R> {
         cx: &mut ReplicaContext<'_, R>,
     ) {
         let Some((leader, index)) = self.comparison.pending_request else { return };
-        // A member that cannot hash responds at once without a hash. It may need a snapshot first,
-        // and the leader should not wait for that.
+        // A member that cannot hash its store responds at once without a hash. It may first need a snapshot to catch up, and the leader should not wait for that.
         let can_hash = requests.has_caught_up(cx.raft)
             && self.store.has_sorted_index()
             && !self.store.is_corrupt();
@@ -284,7 +284,7 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Hashes the next page, if it is due.
+    /// Hashes the next page of the store, if it is due.
     pub(crate) fn continue_hashing(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
         let is_due = |hashing: &mut HashJob| now_ms >= hashing.continue_at_ms;
         let Some(mut hashing) = self.comparison.hashing.take_if(is_due) else { return };
@@ -294,12 +294,13 @@ impl<R> StoreApplier<R> {
         let page = page.filter(|page| self.store.verify(page));
         let hash = page.as_ref().map(|page| hashing.hash.plus(page.state_hash()));
 
-        match hash.filter(|_| page.is_some_and(|page| !page.is_last)) {
-            Some(hash) => {
+        let has_more_pages = page.is_some_and(|page| !page.is_last);
+        match hash {
+            Some(hash) if has_more_pages => {
                 let continue_at_ms = now_ms + PAGE_PAUSE_MS;
                 self.comparison.hashing = Some(HashJob { hash, continue_at_ms, ..hashing });
             }
-            None => {
+            Some(_) | None => {
                 self.store.close(&hashing.view);
                 self.send_hash(hashing.leader, hashing.index, hash, cx);
             }
@@ -396,8 +397,7 @@ impl<R> StoreApplier<R> {
         Some(outcome)
     }
 
-    /// Adopts the alarm in the leader's outcome. Returns the requests for snapshot chunks that were
-    /// held back.
+    /// Adopts the alarm in the leader's outcome of a comparison. Returns the requests for snapshot chunks that were held back, which the caller must submit again.
     pub(crate) fn adopt_alarm(
         &mut self,
         outcome: HashCheckOutcome,
@@ -426,7 +426,10 @@ impl<R> StoreApplier<R> {
 /// Returns whether a majority has agreed on a hash, and the responding member has another hash or a
 /// corrupt store.
 fn has_diverged(response: StoreHash, outcome: HashCheckOutcome) -> bool {
-    let Some(agreed) = outcome.agreed.filter(|_| response.index == outcome.index) else {
+    if response.index != outcome.index {
+    return false;
+    }
+    let Some(agreed) = outcome.agreed else {
         return false;
     };
     response.is_corrupt || response.hash.is_some_and(|hash| hash != agreed)

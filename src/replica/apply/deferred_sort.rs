@@ -5,6 +5,8 @@
 //!   load the snapshot ──> apply the log ──> sort, within the budget of apply ──> caught up
 //! ```
 //!
+//! The *budget* is the amount of store work that apply may do per millisecond.
+//!
 //! The store decides whether one sort at the end is cheaper than sorted inserts. For that it needs
 //! an estimate of the keys still to come. A snapshot states its number of keys, and the rest of the
 //! log is assumed to add keys at the same rate as its applied part.
@@ -59,13 +61,14 @@ impl<R> StoreApplier<R> {
         self.expect_keys((added.saturating_mul(left) / applied.max(1)) as usize, config, output);
     }
 
+    /// Tells the store that about `coming` more keys will be inserted. If the store then defers sorting, its current sorted index is freed in the background.
     fn expect_keys(
         &mut self,
         coming: usize,
         config: &ReplicaConfig,
         output: &mut ReplicaOutput<R>,
     ) {
-        // Deferring does not pay off for fewer inserts than fit into one apply budget.
+        // Deferring the sort does not pay off for fewer inserts than apply can do in one millisecond.
         if let Some(order) =
             self.store.defer_sorted_index(coming, config.tuning.apply_work as usize)
         {

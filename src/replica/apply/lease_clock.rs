@@ -6,51 +6,47 @@
 //! renew: without a leader, while the log accepts no tick or applies it late, and while the process
 //! is paused.
 //!
-//! The queue of renewals is emptied before each tick, so no lease expires while its renewal waits
-//! at the leader.
+//! The TTL of a renewed lease counts from the next tick. The leader logs all queued renewals before each tick, so no lease expires while its renewal waits at the leader.
 
 use super::StoreApplier;
 use crate::replica::context::ReplicaContext;
 use crate::replica::requests::{PendingRequests, RenewalSelection};
 use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, Term};
 
-/// The longest time that a renewal waits for the tick from which its TTL counts. A lease may live
-/// this much longer than its TTL.
+/// The longest time from the renewal of a lease to the next tick (the log entry that advances lease time). The new TTL counts from that tick, so a lease may live this much longer than its TTL.
 const RENEWAL_TICK_MS: u64 = 200;
 /// The longest interval between ticks while there are leases. A restart of all members loses the
 /// time since the last tick.
 const CHECKPOINT_MS: u64 = 5_000;
-/// The most that one reading advances the lease clock. A longer interval is a pause of the process
-/// or a clock jump, and must not expire leases.
+/// The most that one call of `LeaseClock::advance` adds to the elapsed time. A longer interval between two calls is a pause of the process or a clock jump, and must not expire leases.
 const MAX_STEP_MS: u64 = 500;
 /// The least time for which a new leader expires no lease, so that the clients of the previous
 /// leader can reconnect.
 const GRACE_MS: u64 = 2_000;
 
-/// Measures the time since the last applied tick.
+/// Measures the time since the last tick, the log entry that advances lease time, was applied.
 #[derive(Debug, Default)]
 pub(super) struct LeaseClock {
-    /// The time of the last reading.
+    /// The time of the last call of `advance`.
     read_at_ms: u64,
-    /// The store's lease time (the sum of all applied ticks) at the last reading.
+    /// The store's lease time (the sum of all applied ticks) at the last call of `advance`.
     logged_ms: u64,
     /// A lower bound on the time that has passed since the tick that set `logged_ms`.
     elapsed_ms: u64,
     /// The term in which this member proposed a tick that it has not applied.
     proposed_in: Option<Term>,
-    /// The number of lease and claim ids that this process has generated.
+    /// The number of ids for leases and for claims on locks that this process has generated.
     generated_id_count: u64,
 }
 
 impl<R> StoreApplier<R> {
-    /// Returns a positive id for a new lease or claim. Each process counts up from its random
-    /// `seed`.
+    /// Returns a positive id for a new lease, or for the claim that a `Lock` or `Campaign` call logs on its key. Each process counts up from its random `seed`.
     pub(crate) fn generate_id(&mut self, seed: u64) -> i64 {
         self.lease_clock.generated_id_count += 1;
         ((seed >> 2) + self.lease_clock.generated_id_count).cast_signed()
     }
 
-    /// Returns the time until a lease of the store expires, which is less than its TTL.
+    /// Returns the time until a lease of the store expires, in ms. The result is always less than the lease's TTL.
     pub(crate) fn lease_left_ms(&self, lease: Lease) -> u64 {
         let LeaseClock { logged_ms, elapsed_ms, .. } = self.lease_clock;
         let unlogged_ms = (logged_ms + elapsed_ms).saturating_sub(self.store.lease_time_ms());
@@ -90,8 +86,9 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns whether a lease has expired, a renewal waits for its tick, or a checkpoint is due.
+    /// Returns whether a lease has expired, a renewal waits for its tick, or the last tick is `CHECKPOINT_MS` old.
     fn is_tick_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
+        // The leases are ordered by expiry. Those whose TTL starts at the next tick have no `left_ms`, and come last.
         let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
         let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
         let elapsed_ms = self.lease_clock.elapsed_ms;
@@ -106,8 +103,7 @@ impl<R> StoreApplier<R> {
 }
 
 impl LeaseClock {
-    /// Adds the time since the last reading. `led_term` is the current term, or `None` if it has no
-    /// known leader, in which case the clock stands still.
+    /// Adds the time since the last call. `logged_ms` is the sum of all applied ticks. `led_term` is the current term, or `None` if no leader is known, in which case no time is added.
     fn advance(&mut self, logged_ms: u64, led_term: Option<Term>, now_ms: u64) {
         let step_ms = now_ms.saturating_sub(std::mem::replace(&mut self.read_at_ms, now_ms));
         if led_term.is_some() {

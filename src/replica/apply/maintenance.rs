@@ -1,14 +1,14 @@
 //! Background maintenance of the store: compacts its history, upgrades its format, and frees its
 //! memory.
 //!
-//! The leader logs compactions and upgrades as commands, so all members do them at the same
-//! revision.
+//! The leader logs compactions and upgrades as commands, so all members do them at the same revision. A compaction only makes old revisions unreadable. Each member then *trims* its store: it frees the memory of those revisions in small steps.
 //!
-//! History is kept for the [retention time](crate::replica::lifecycle::startup::HistoryPolicy),
-//! within two size limits: the larger of a quarter of the memory limit and `spare_bytes`, and the
-//! memory that the keys leave free. Up to `min_bytes` of history are kept beyond the retention
-//! time. No history is kept while the disks of a quorum are full, because snapshots contain the
-//! history, and only a snapshot frees disk space.
+//! History is kept for the [retention time](crate::replica::lifecycle::startup::HistoryPolicy), but its size has two limits:
+//!
+//! - a quarter of the memory limit, or the policy's `spare_bytes` if that is more;
+//! - the memory that the keys leave free.
+//!
+//! Up to the policy's `min_bytes` of history are kept beyond the retention time. No history is kept while the disks of a quorum are full, because snapshots contain the history, and only a snapshot frees disk space.
 //!
 //! The leader uses the lowest memory limit of all members, because a follower cannot compact on its
 //! own.
@@ -39,7 +39,7 @@ const FORECAST_MS: u64 = 30_000;
 /// time to clients.
 const TRIM_INTERVAL_MS: u64 = 2;
 
-/// The state of compaction, trimming and defragmentation.
+/// The state of compaction, trimming (freeing compacted history) and defragmentation.
 #[derive(Debug, Default)]
 pub(super) struct StoreMaintenance {
     /// Samples of the store's revision, each with its time, oldest first.
@@ -48,11 +48,11 @@ pub(super) struct StoreMaintenance {
     expired: Revision,
     /// The last time when retention by revision count was applied.
     expired_by_count_at_ms: u64,
-    /// The time when the store was last trimmed.
+    /// The time of the last step that freed compacted history.
     trimmed_at_ms: u64,
     /// Set if the last trim left compacted history that is still to be freed.
     has_garbage: bool,
-    /// The key at which defragmentation continues.
+    /// The key at which defragmentation continues, or `None` if none is in progress.
     defragment_from: Option<Vec<u8>>,
 }
 
@@ -74,8 +74,7 @@ impl<R> StoreApplier<R> {
         now_ms: u64,
     ) {
         self.age_history(cx.config, now_ms);
-        // End client reads that pin too much compacted history. Backups may pin more, as long as
-        // there is memory.
+        // Cancel client reads that keep too much compacted history from being freed. Backups may keep more, as long as there is memory.
         self.store.cancel_views(ReaderKind::Client, cx.config.max_memory_bytes / 4);
         self.drop_delete_events(log_space, capacity, cx.config);
 
@@ -111,8 +110,7 @@ impl<R> StoreApplier<R> {
             && self.applied.term >= leadership.term
     }
 
-    /// Drops the watch events of an already compacted delete, if their memory or disk space is
-    /// needed.
+    /// Lets the store free the watch events of its latest revision, if that is compacted and has only deletes. They are normally kept until a later revision is compacted, so this happens only if their memory or disk space is needed.
     pub(crate) fn drop_delete_events(
         &mut self,
         log_space: LogSpace,
@@ -127,7 +125,7 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns the first revision that should be readable.
+    /// Returns the revision to compact to, for a history of at most `max_bytes`. While the disks of a quorum are short of space, that is the current revision.
     fn compaction_target(
         &self,
         cluster_space: &ClusterLogSpace<'_>,
@@ -213,13 +211,12 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns whether steps of trimming or of defragmentation are left.
+    /// Returns whether compacted history is still to be freed, or a defragmentation is in progress.
     pub(crate) fn is_trimming(&self) -> bool {
         self.maintenance.has_garbage || self.maintenance.defragment_from.is_some()
     }
 
-    /// Returns the time of the next trim step. Steps follow without a pause if writes may be
-    /// waiting for the memory that they free.
+    /// Returns the time of the next step that frees compacted history. Steps follow without a pause if writes may be waiting for that memory.
     pub(crate) fn trim_at_ms(&self, may_writes_wait: impl FnOnce() -> bool) -> u64 {
         let is_urgent = self.maintenance.has_garbage && may_writes_wait();
         self.maintenance.trimmed_at_ms + if is_urgent { 0 } else { TRIM_INTERVAL_MS }

@@ -5,9 +5,9 @@
 //!   raft ──> backlog ── a budget of work each millisecond ──> store ──> Written, Serve
 //! ```
 //!
-//! Apply pauses when its budget is spent, if necessary in the middle of an entry or a command, so
-//! that Raft and reads can run in between. The applied index and snapshots cover only whole
-//! entries.
+//! The *backlog* is the queue of committed entries that are not completely applied. *Work* is the store's measure of effort: one unit is one visited key, or 512 copied bytes. Apply pauses when its budget of work is spent, if necessary in the middle of an entry or a command, so that Raft and reads can run in between. The applied index and snapshots cover only whole entries.
+//!
+//! A *waiter* is the requester of a write, who gets its result: a client, a follower, or this server itself. A *view* is a paginated read of the store at one revision.
 
 mod comparison;
 mod deferred_sort;
@@ -152,8 +152,7 @@ impl<R> StoreApplier<R> {
         &self.store
     }
 
-    /// Returns the store mutably, to open and read views. Callers must not change keys; only the
-    /// applier does.
+    /// Returns the store mutably, to open and read views (paginated reads at one revision). Callers must not change keys; only the applier does.
     pub(crate) fn store_mut(&mut self) -> &mut Store {
         &mut self.store
     }
@@ -184,7 +183,7 @@ impl<R> StoreApplier<R> {
         self.backlog.entries.len() >= MAX_BACKLOG
     }
 
-    /// Returns the size of the backlog.
+    /// Returns the size of the committed entries that are not completely applied.
     pub(crate) fn len_bytes(&self) -> usize {
         self.backlog.len_bytes
     }
@@ -232,8 +231,7 @@ impl<R> StoreApplier<R> {
     pub(crate) fn poll_budget(&mut self, budget: u64, now_ms: u64) -> bool {
         self.backlog.renew_budget(budget, now_ms);
         let is_waiting = self.is_scanning() || self.store.is_sorting();
-        // A backup can begin only between two entries. So no entry is started on the last quarter
-        // of the budget, where it would probably pause in the middle.
+        // A backup can begin only between two entries. An entry that starts on the last quarter of the budget would probably pause in the middle and delay the backup, so it waits for the next budget.
         self.backlog.remaining_work > budget / 4 && self.has_backlog() && !is_waiting
     }
 
@@ -259,8 +257,7 @@ impl<R> StoreApplier<R> {
         }
 
         assert!(committed.commands.next().is_none(), "an entry has more commands than it says");
-        // A waiter is left over only if a faulty leader has reported a position beyond the end of
-        // the entry.
+        // A request is still waiting here only if a faulty leader has reported a position for its write beyond the end of the entry.
         let misplaced = committed.waiters.into_iter().map(|(_, waiter)| waiter).collect();
         requests.fail(misplaced, RequestFailure::OutcomeUnknown, cx.output);
 
@@ -339,8 +336,7 @@ impl<R> StoreApplier<R> {
         output.trace(|| TraceStep::Hashed(applied.index, store.state_hash(), store.history_hash()));
     }
 
-    /// Opens a view of the store, and an encoder for its pages. The store must be between two
-    /// entries. The encoder uses the store's format, or `latest` if that is older.
+    /// Opens a paginated read of the whole store for a snapshot or backup, and an encoder for its pages. The store must be between two entries. The encoder uses the store's format, or `latest` if that is older.
     pub(crate) fn open_snapshot(
         &mut self,
         cluster: ClusterId,
@@ -358,7 +354,7 @@ impl<R> StoreApplier<R> {
         (self.store.open_snapshot(reader), encoder)
     }
 
-    /// Discards the backlog, because a snapshot replaces the store.
+    /// Discards the unapplied entries, because a snapshot replaces the store. The writes that wait for them fail with an unknown outcome.
     pub(crate) fn discard_backlog(
         &mut self,
         requests: &mut PendingRequests<R>,

@@ -6,6 +6,8 @@
 //!                   ──> continue, dropping the oldest history ──> log that compaction ──> serve, take a snapshot
 //! ```
 //!
+//! The scan finds the logged transactions that read an old revision. The history that they read is kept, or they would have another result than when they were first applied.
+//!
 //! Only a sole voter can do this, because only it can be sure that its compaction will be the next
 //! command in the log. Until that command is applied, the store is ahead of the log, so the server
 //! starts no request, changes no member, and takes no snapshot. Any other member loads all its
@@ -33,7 +35,7 @@ pub(super) struct StartupReplay {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogReplayStage {
-    /// The history has fit into memory so far.
+    /// The history has fit into memory so far, so none was dropped.
     Fitting,
     /// The rest of the log is being scanned for reads of old revisions. Loading and apply wait.
     Scanning,
@@ -49,7 +51,7 @@ impl<R> StoreApplier<R> {
     /// Allows the store to drop history until the recovered log is applied, if this server is the
     /// only voter.
     pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &ReplicaConfig) {
-        // Restored servers compare the hashes of their stores, so they must keep all history.
+        // Servers that were restored from a backup compare the hashes of their stores, so they must keep all history.
         if raft.is_sole_voter() && config.start.restored.is_none() {
             let last = raft.summary().last.index;
             let reads = HistoricalReads::default();
@@ -119,12 +121,14 @@ impl<R> StoreApplier<R> {
     /// read, or `None` if the scan is complete.
     pub(crate) fn scan_entries(&mut self, entries: &[Entry]) -> Option<Index> {
         let replay = self.replay.as_mut().expect("a replay outlasts its survey");
-        entries.iter().for_each(|entry| replay.reads.push(entry));
+        for entry in entries {
+        replay.reads.push(entry);
+        }
         let next = entries.last().expect("a read has entries").index().next();
         if next > replay.last {
             replay.stage = LogReplayStage::Scanned;
         }
-        (next <= replay.last).then_some(next)
+        if next <= replay.last { Some(next) } else { None }
     }
 
     /// Ends the replay once its last entry is applied. If history was dropped, first proposes the

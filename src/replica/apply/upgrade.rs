@@ -1,11 +1,7 @@
 //! Raises the data format of the store after a rolling upgrade. Until then, a rollback to the
 //! previous release is possible.
 //!
-//! Every member supports [`StoreFormat::AUTOMATIC`], so the leader logs that format at once. A new
-//! cluster has no release to roll back to, and gets the latest format if all its members support
-//! it. Otherwise a later format waits until each member has reported support for it, and the
-//! upgrade is finalized: at a client's request, or after
-//! [`finish_upgrade_after_ms`](crate::replica::lifecycle::startup::MemberSettings::finish_upgrade_after_ms).
+//! Every member supports [`StoreFormat::AUTOMATIC`], so the leader logs that format at once. A new cluster has no release to roll back to, and gets the latest format if all its members support it. Otherwise a later format waits until each member has reported support for it, and the upgrade is *finalized*: the leader logs the new format. It does so at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::lifecycle::startup::MemberSettings::finish_upgrade_after_ms).
 //!
 //! ```text
 //!   client ──> follower ── Poll, PollReply ──> each other member
@@ -13,9 +9,7 @@
 //!                                    └── logs the upgrade
 //! ```
 //!
-//! A member reports its latest format only when it connects, and may have been rolled back since. A
-//! reply to the poll shows that the same process still runs. A member that is rolled back after its
-//! reply stops when it receives the upgrade entry.
+//! A member reports its latest format only when it connects, and may have been rolled back since. So the members are *polled* first: a reply shows that the process which reported the format still runs. A member that is rolled back after its reply stops when it receives the upgrade entry.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +23,7 @@ use crate::replica::requests::PendingRequests;
 use crate::storage::snapshot_format;
 use crate::types::{Command, Entry, NodeId, Revision, StoreFormat, Term};
 
-/// The least time for which the replies to a poll stay valid.
+/// The least time for which a member's reply to a poll counts as proof that it still runs the new release.
 const POLL_VALIDITY_MS: u64 = 1_000;
 /// A follower that is silent for this long no longer counts as upgraded, which resets the timer for
 /// automatic finalization.
@@ -50,7 +44,9 @@ pub(super) struct FormatUpgrade {
 /// A check that the other members still run the processes that reported the latest format.
 #[derive(Debug)]
 struct UpgradePoll {
+    /// A random number that the replies must repeat.
     number: u64,
+    /// The time at which the replies stop counting.
     ends_ms: u64,
     replied: BTreeSet<NodeId>,
 }
@@ -60,7 +56,7 @@ struct UpgradePoll {
 pub enum FinalizeStatus {
     /// These members run an older release.
     OlderMembers(Vec<NodeId>),
-    /// These members have not replied to the poll yet.
+    /// These members have not confirmed yet that they still run the new release.
     AwaitingReplies(Vec<NodeId>),
     /// No leader is known.
     Leaderless,
@@ -186,7 +182,8 @@ impl<R> StoreApplier<R> {
             Some((upgraded_term, since_ms)) if upgraded_term == term => since_ms,
             _ => {
                 cx.output.event(ReplicaEvent::UpgradeNotFinalized { after_ms });
-                self.upgrade.upgraded_since.insert((term, now_ms)).1
+                self.upgrade.upgraded_since = Some((term, now_ms));
+                now_ms
             }
         };
 
@@ -211,10 +208,12 @@ impl<R> StoreApplier<R> {
 
     /// Discards the poll reply of a peer whose process may have ended.
     pub(crate) fn forget_reply(&mut self, peer: NodeId) {
-        self.upgrade.poll.iter_mut().for_each(|poll| _ = poll.replied.remove(&peer));
+        if let Some(poll) = &mut self.upgrade.poll {
+        poll.replied.remove(&peer);
+        }
     }
 
-    /// Begins a poll unless a recent one exists. Returns the members that have not replied to it.
+    /// Asks the other members to confirm that they still run the new release, unless a recent poll has asked them. Returns the members that have not replied.
     fn poll_members(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) -> Vec<NodeId> {
         let recent = self.upgrade.poll.take().filter(|poll| now_ms < poll.ends_ms);
         let poll = recent.unwrap_or_else(|| {

@@ -4,17 +4,18 @@
 //!   storage ── LogSpace ──> follower ── PeerMessage::LogSpace ──> leader: the free space of a majority
 //! ```
 //!
+//! [`LogSpace`] grades the free space of one log. From most to least, it is `Enough`, `Low` (all writes still fit), `DeletesOnly`, or `ReserveOnly` (only the reserve is left).
+//!
 //! All members append the same entries, so equal disks fill up together. The leader accepts only
 //! writes that fit on its own disk and on those of a majority. One full follower does not block the
 //! others: its log waits for free space, and catches up later. Until then it rejects calls, so that
-//! clients try another member (`serving`), and passes deletes to the leader (`delegate`).
+//! clients try another member (`node/serving.rs`), and passes deletes to the leader (`requests/delegate.rs`).
 //!
 //! If only the leader's disk fills up, it transfers leadership. If its space runs out before the
 //! transfer, it rejects the puts of its own clients, and the followers keep theirs queued for the
 //! next leader.
 //!
-//! Without a spare segment, the leader rejects puts once half of the last segment is used, and
-//! deletes once only a sixteenth is left. That last sixteenth is the *reserve*.
+//! The log consists of segment files, and continues in a preallocated *spare* segment. Without a spare, the leader rejects puts once half of the last segment is used, and deletes once only a sixteenth is left. That last sixteenth is the *reserve*.
 //!
 //! Deletes of single keys can use up the space for deletes. The delete of a large range may then
 //! use the reserve, so that a full cluster can always be emptied.
@@ -58,8 +59,7 @@ impl<'a> ClusterLogSpace<'a> {
     /// `pending_bytes` is the size of the uncommitted writes.
     pub(crate) fn must_reject(&self, needed: LogSpace, pending_bytes: usize) -> bool {
         match needed {
-            // A large delete may use the reserved space only while few writes are in flight. Those
-            // may delete the same keys, which would waste that space.
+            // The delete of a large range may use the log's reserved space only while few other writes are in flight. Those writes may delete the same keys, and the reserved space would then be wasted.
             LogSpace::ReserveOnly => {
                 self.lacks(LogSpace::DeletesOnly) && pending_bytes > RESERVE_BYTES
             }
@@ -133,8 +133,7 @@ impl CapacityMonitor {
         cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
-        // Report to a new leader at once, because it needs the reports before it can choose a
-        // successor.
+        // Report a full disk to a new leader at once. If the leader's own disk is full too, it needs the followers' reports to choose a successor.
         let is_new_leader_uninformed = !cx.leadership.is_local()
             && self.report_space_at_ms <= cx.leadership.since_ms + REPORT_INTERVAL_MS;
         if std::mem::replace(&mut self.logged_space, log_space) != log_space {
@@ -144,8 +143,7 @@ impl CapacityMonitor {
         }
 
         self.report_space_at_ms = now_ms + REPORT_INTERVAL_MS;
-        // A new leader has no reports yet, so it transfers leadership only if it has no space for
-        // puts at all. Otherwise equally full members would pass the leadership around.
+        // A new leader does not know yet which followers have full disks, so it transfers leadership only if it has no space for puts at all. Otherwise equally full members would pass the leadership around.
         let has_reports = now_ms >= cx.leadership.since_ms + 2 * REPORT_INTERVAL_MS;
         let wanted = if has_reports { LogSpace::Enough } else { LogSpace::Low };
         match cx.leadership.leader {
@@ -173,7 +171,7 @@ pub(crate) fn log_space_received(
     peers.set_log_space(from, log_space, now_ms + REPORT_TTL_MS);
 }
 
-/// Returns whether a command adds keys or leases.
+/// Returns whether a command counts as a put, which a full store rejects: it adds keys or leases, or upgrades the format.
 pub(crate) fn adds_values(command: &Command) -> bool {
     match command {
         Command::Txn(request) => has_puts(request),
@@ -187,7 +185,7 @@ pub(crate) fn adds_values(command: &Command) -> bool {
     }
 }
 
-/// Returns the level of free log space that a command needs. Puts need [`LogSpace::Low`].
+/// Returns the level of free log space that a command needs. Puts need [`LogSpace::Low`], the delete of a large range only [`LogSpace::ReserveOnly`], and all other commands [`LogSpace::DeletesOnly`].
 pub(crate) fn needed_space(store: &Store, command: &Command) -> LogSpace {
     let deleted = match command {
         Command::AsUser(_, command) => return needed_space(store, command),

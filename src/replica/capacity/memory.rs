@@ -15,9 +15,7 @@
 //! (`node/put_backpressure.rs`). Waiting puts fail once the memory has been full for two seconds
 //! with nothing being freed.
 //!
-//! Keys may take 7/8 of the limit. The history is compacted to make space for them and for running
-//! snapshots and backups, down to 1/32 of the limit (`maintenance`). An operator can limit the keys
-//! further (`quota`).
+//! Keys may take 7/8 of the limit. A running snapshot or backup *pins* memory: the overwritten values that it has yet to read cannot be freed. The history is compacted to make space for the keys and the pinned memory, down to 1/32 of the limit (`apply/maintenance.rs`). An operator can limit the keys further (`quota.rs`).
 //!
 //! A delete needs memory for its tombstone until it is compacted, and for a tiny value that is more
 //! than it frees. So the memory for a delete of all keys counts as used, as far as it exceeds 1/8
@@ -62,6 +60,7 @@ pub(crate) enum MemoryPressure {
 /// The current memory use of the store and the in-memory Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryUsage {
+    /// The memory of the store and the in-memory log.
     own_bytes: usize,
     /// The extra memory that a delete of all keys would need.
     delete_bytes: usize,
@@ -99,7 +98,7 @@ pub(super) struct MemoryState {
     max_bytes: usize,
     /// The resident memory beside the store and the log: code, buffers, and gaps between values.
     other_bytes: usize,
-    /// The most memory that a running snapshot or backup pins on any member.
+    /// The most memory that a running snapshot or backup keeps from being freed, on any member.
     pinned_bytes: usize,
     /// The last time at which the memory was not full, or some of it was being freed.
     relieved_at_ms: u64,
@@ -119,8 +118,7 @@ impl MemoryState {
         &self,
         MemoryUsage { own_bytes, delete_bytes, is_loading }: MemoryUsage,
     ) -> usize {
-        // A nearly empty store must accept puts, because deletes cannot free any more. So the rest
-        // of the process does not count then.
+        // A nearly empty store must accept puts, because deletes could free no memory for them. So the memory outside the store and the log does not count then.
         let is_small = own_bytes < self.sixteenths(1) && !is_loading;
         own_bytes + self.reserved_bytes(delete_bytes) + if is_small { 0 } else { self.other_bytes }
     }
@@ -227,9 +225,7 @@ impl CapacityMonitor {
         memory.near_limit_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
     }
 
-    /// Records the most memory that snapshots and backups pin, on this server or any peer. Returns
-    /// this server's own amount, rounded down to 1/64 of the limit so that small changes cause no
-    /// message to the peers.
+    /// Records the most memory that running snapshots and backups keep from being freed, on this server or any peer. Returns this server's own amount, rounded down to 1/64 of the limit so that small changes cause no message to the peers.
     pub(crate) fn update_pinned_bytes(&mut self, store: &Store, peers: &PeerTable) -> u64 {
         let reported = peers.connected().filter_map(|id| peers.info_of(id));
         let own_bytes = store.pinned_bytes();
@@ -241,8 +237,9 @@ impl CapacityMonitor {
         (own_bytes / step_bytes * step_bytes) as u64
     }
 
-    /// Frees memory by the steps that need no entry in the log. Returns whether the caller must
-    /// start a defragmentation of the store, which is never the case while `is_trimming`.
+    /// Frees memory by the steps that need no entry in the log. Returns whether the caller must start a defragmentation of the store.
+    ///
+    /// `is_freeing` says that background work will soon free memory. `is_trimming` says that the store is still freeing compacted history or defragmenting; the result is then false.
     pub(crate) fn relieve_memory(
         &mut self,
         store: &mut Store,
@@ -258,12 +255,12 @@ impl CapacityMonitor {
         }
         memory.stuck_ms = now_ms.saturating_sub(memory.relieved_at_ms);
 
-        // End slow reads and backups that pin history first, before all history is compacted for
-        // all clients.
+        // Cancel the slow reads and backups that keep old history in memory. That comes before the last resort, which compacts all history and so affects all clients.
         if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == MemoryPressure::Exceeded {
             store.cancel_views(ReaderKind::Backup, memory.sixteenths(1) / 8);
         }
 
+        // Defragment once the memory outside the store exceeds `gap_bytes`, and the store has freed more than `due_bytes` since the last defragmentation.
         let (gap_bytes, due_bytes) = if pressure == MemoryPressure::Normal {
             // With these thresholds, a defragmentation copies fewer bytes than deletes have freed.
             (store.memory_bytes() + BASE_BYTES, store.memory_bytes().max(BASE_BYTES))

@@ -1,8 +1,7 @@
 //! Decides whether the memory, the quota and the disks have capacity for puts, and raises alarms if
 //! not.
 //!
-//! The leader sends its alarms to the followers, so that every member reports them. An alarm clears
-//! automatically when its cause is gone.
+//! Each resource has a submodule: `memory`, `quota` (the operator's limit on the size of keys and values) and `log_space` (the disks). An *alarm* is a lasting reason why puts are rejected. The leader sends its alarms to the followers, so that every member reports them. An alarm clears automatically when its cause is gone.
 
 mod log_space;
 mod memory;
@@ -33,10 +32,12 @@ const REPORT_TTL_MS: u64 = 4 * REPORT_INTERVAL_MS;
 pub(crate) struct CapacityMonitor {
     memory: MemoryState,
     quota: quota::SizeQuota,
-    /// The free space of this server's log when it was last logged.
+    /// The free space of this server's log that was last reported in a log event.
     logged_space: LogSpace,
+    /// The time at which a full disk is next reported to the leader.
     report_space_at_ms: u64,
     logged_alarms: CapacityAlarms,
+    /// The time at which raised alarms are next sent to the followers.
     report_alarms_at_ms: u64,
     /// The alarms of the leader, and the time at which its report expires.
     received_alarms: Option<(CapacityAlarms, u64)>,
@@ -47,7 +48,7 @@ pub(crate) struct CapacityMonitor {
 /// leader uses that failure both for full memory and for an exceeded quota.
 #[derive(Clone, Copy, Debug, Default)]
 struct MemoryRejection {
-    /// This follower forwards no writes of the rejected kind until this time.
+    /// This follower treats the leader's memory or quota as full until this time.
     until_ms: u64,
     /// The batch would have enlarged the store, so the quota may be the cause.
     has_growth: bool,
@@ -74,7 +75,7 @@ impl CapacityMonitor {
         cluster_space: &ClusterLogSpace<'_>,
     ) -> CapacityAlarms {
         let leader = self.leader_alarms(cluster_space.leadership);
-        let quota = leader.quota || self.exceeds_quota(store, 0);
+        let quota = leader.quota || self.would_exceed_quota(store, 0);
         CapacityAlarms {
             memory: quota || self.has_memory_alarm(store, cluster_space.leadership),
             quota,
@@ -89,7 +90,10 @@ impl CapacityMonitor {
 
     /// Returns the alarms that the leader has reported to this follower.
     fn leader_alarms(&self, leadership: &LeadershipView) -> CapacityAlarms {
-        self.received_alarms.filter(|_| !leadership.is_local()).unwrap_or_default().0
+        match self.received_alarms {
+        Some((alarms, _)) if !leadership.is_local() => alarms,
+        Some(_) | None => CapacityAlarms::default(),
+        }
     }
 
     /// Records that the leader has rejected a forwarded batch for lack of memory or quota.
@@ -131,8 +135,7 @@ impl CapacityMonitor {
         }
 
         self.report_alarms_at_ms = now_ms + REPORT_INTERVAL_MS;
-        // If only the leader's disk is full, the leader is about to transfer leadership. It sends
-        // no alarm, because the followers would keep that beyond its term.
+        // If only the leader's disk is full, the leader is about to transfer leadership. It sends no alarm, because the followers would still report that alarm under the next leader.
         if cx.leadership.is_local() && !self.is_only_local_disk_full(&cluster_space) {
             for to in cx.peers.connected() {
                 cx.output.send(to, PeerMessage::Alarms(alarms));

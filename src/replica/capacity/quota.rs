@@ -6,9 +6,7 @@
 //!      +───────────> Enforced <────────────+  or the leader enforces its own
 //! ```
 //!
-//! A store may be far above a newly set quota, or above the quota of the server that restores it.
-//! The quota is therefore enforced only once the store has been within it. The driver persists that
-//! state across restarts.
+//! A store may be far above a newly set quota, or above the quota of the server that restores it. The quota is therefore *waived*, and rejects nothing, until the store has been within it once. From then on it is enforced. The driver persists that state across restarts.
 //!
 //! Like the memory limit, the quota only rejects writes before they are proposed, and it raises the
 //! same alarm. So members with different quotas still apply the same log in the same way.
@@ -44,8 +42,8 @@ impl CapacityMonitor {
         self.quota.state
     }
 
-    /// Returns whether the store is above an enforced quota, once it has grown by `added_bytes`.
-    pub(crate) fn exceeds_quota(&self, store: &Store, added_bytes: usize) -> bool {
+    /// Returns whether the store would be above an enforced quota if it grew by `added_bytes`. With 0, returns whether it is above the quota now.
+    pub(crate) fn would_exceed_quota(&self, store: &Store, added_bytes: usize) -> bool {
         self.quota.bytes.is_some_and(|quota_bytes| {
             self.quota.state == QuotaState::Enforced
                 && store.payload_bytes() + added_bytes > quota_bytes
@@ -54,19 +52,17 @@ impl CapacityMonitor {
 
     /// Returns whether writes that enlarge the store are rejected, by this member's quota or by the
     /// leader's.
-    pub(crate) fn lacks_quota(&self, store: &Store, now_ms: u64) -> bool {
-        self.exceeds_quota(store, 0)
+    pub(crate) fn rejects_growing_writes(&self, store: &Store, now_ms: u64) -> bool {
+        self.would_exceed_quota(store, 0)
             || now_ms < self.rejection.until_ms && self.is_rejected_by_quota()
     }
 
-    /// Returns whether the store is within the quota, but the writes in flight might take it above.
-    /// New puts then wait until those writes are applied.
-    pub(crate) fn nears_quota(&self, store: &Store, pending_bytes: usize) -> bool {
-        self.exceeds_quota(store, pending_bytes) && !self.exceeds_quota(store, 0)
+    /// Returns whether new puts must wait until the pending writes, of `pending_bytes`, are applied. That is the case if the store is within the quota, but those writes might take it above.
+    pub(crate) fn must_await_pending_writes(&self, store: &Store, pending_bytes: usize) -> bool {
+        self.would_exceed_quota(store, pending_bytes) && !self.would_exceed_quota(store, 0)
     }
 
-    /// Enforces the quota if the store is within it, and otherwise waives it for now. The store
-    /// must have caught up, and must be between two entries.
+    /// Starts to enforce the quota if the store is within it, and otherwise leaves it unenforced for now. The store must have caught up with the leader, and must be between two entries.
     pub(crate) fn check_quota(&mut self, store: &Store, leadership: &LeadershipView) {
         let SizeQuota { bytes: Some(quota_bytes), state } = self.quota else { return };
         // A member that joins a cluster which is already over its quota never sees the store within

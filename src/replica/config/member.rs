@@ -1,5 +1,7 @@
 //! The operator's settings that a replica uses unchanged. To add a setting, add a field here and a
 //! row to the table of settings (`cli/config/table.rs`).
+//!
+//! *Seeds* are the addresses in `start_join_addrs`, through which a server finds its cluster. To *bootstrap* is to create a new cluster. "etcd's flags" are those of `mokv etcd`, which accepts etcd's command line.
 
 use super::MembershipPolicy;
 use crate::replica::advice::FlagNames;
@@ -54,7 +56,7 @@ pub struct MemberSettings {
     /// Like `bootstrap`, but this many servers with the same setting, including this one, bootstrap
     /// together. 0 disables it.
     pub bootstrap_expect: usize,
-    /// Overrides `bootstrap_expect` for a restored server. 0 means no override.
+    /// Overrides `bootstrap_expect` for a server whose data was restored from a backup. 0 means no override.
     pub restore_expect: usize,
     /// If set, the server does not rejoin its cluster after `MemberRemove`. Only etcd's flags set
     /// it.
@@ -68,8 +70,7 @@ pub struct MemberSettings {
     pub non_voter: bool,
     /// Leadership moves to the healthy voter with the highest of these numbers.
     pub leader_priority: usize,
-    /// The time for which a server with corrupt data waits for a leader, in milliseconds; 0
-    /// disables healing.
+    /// The time for which a server with corrupt data waits for a leader from which it can get a new copy, in milliseconds; 0 disables that healing.
     pub heal_timeout_ms: u64,
     /// The interval at which files are verified and stores are compared, in milliseconds; 0
     /// disables the periodic checks.

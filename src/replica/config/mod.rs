@@ -1,4 +1,6 @@
-//! The settings of a replica.
+//! The configuration of a replica: the operator's settings, the facts that were determined at startup, and internal limits.
+//!
+//! *Seeds* are the configured addresses through which a server finds its cluster. To *bootstrap* is to create a new cluster. A *restored* server has data from a backup, and no cluster yet. Files are *quarantined* by moving them aside within the data directory.
 
 mod member;
 
@@ -29,8 +31,7 @@ pub enum BootstrapPolicy {
 /// started.
 pub const MAX_MEMBERS: usize = 32;
 
-/// The largest window of writes in flight. It sustains 4 MB/s over the slowest supported disks and
-/// links. A low-latency path is limited to half of it.
+/// The most bytes of writes that flow control allows in flight. That sustains 4 MB/s over the slowest supported disks and links. A low-latency path is limited to half of it.
 pub const MAX_WINDOW_BYTES: usize = 8 << 20;
 
 /// The rules for adding, removing and moving members.
@@ -125,7 +126,7 @@ pub struct ReplicaConfig {
     pub tuning: ReplicaTuning,
     /// The settings of Raft.
     pub raft: raft::Config,
-    /// The settings of gossip: the replica's id, and the cluster that it has already entered.
+    /// The settings of gossip. They include the replica's id, and the cluster that it has already entered.
     pub gossip: gossip::Config,
     /// The other servers in the configured member list, as member entries without an id.
     pub listed_members: Vec<MemberEntry>,
@@ -140,8 +141,7 @@ pub struct ReplicaConfig {
     /// The seed of the store's hash table. While it is secret, clients cannot cause hash
     /// collisions.
     pub hash_seed: u64,
-    /// If set, the store collects its [changes](crate::store::PublishedChanges), from which the
-    /// worker shards update their copies of the keys.
+    /// If set, the store collects its [changes](crate::store::PublishedChanges). The other threads that serve clients update their copies of the keys from them.
     pub publishes_changes: bool,
 }
 
@@ -179,7 +179,7 @@ pub struct ReplicaTuning {
     /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond.
     /// At least 1.
     pub apply_work: u64,
-    /// The least number of compacted versions that the store frees in one trim step.
+    /// The least number of compacted versions that the store frees in one step of background work.
     pub trim_steps: usize,
     /// The most key ranges in the store's summary of compacted deletes.
     pub summary_ranges: usize,
@@ -188,7 +188,7 @@ pub struct ReplicaTuning {
     pub generation: u32,
     /// The latest data format that this server supports.
     pub latest_format: StoreFormat,
-    /// Publishes internal steps as [`CallTrace`](super::ReplicaAction::Trace), for the simulator's
+    /// Publishes internal steps as [`ReplicaAction::Trace`](super::ReplicaAction::Trace), for the simulator's
     /// invariants.
     pub traces: bool,
 }
@@ -246,7 +246,7 @@ impl ReplicaConfig {
             && !self.start.restored.as_ref().is_some_and(|copy| copy.is_forced)
     }
 
-    /// Returns the peer info that this server sends to its peers after its start.
+    /// Returns the settings and the initial state that this server reports to each peer that it connects to.
     pub(crate) fn initial_peer_info(&self) -> PeerInfo {
         PeerInfo {
             peer_urls: self.peer_urls.clone(),
@@ -264,7 +264,8 @@ impl ReplicaConfig {
     /// Returns the total size of the current keys and values above which puts are rejected, or
     /// `None` without a quota.
     pub(crate) fn quota_bytes(&self) -> Option<usize> {
-        Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0)
+        let bytes = self.settings.quota_bytes;
+        if bytes > 0 { Some(bytes) } else { None }
     }
 
     /// Returns the history retention policy. If `history-bytes` is set, history is kept by size
@@ -318,7 +319,7 @@ pub struct RejoinPlan {
 pub struct RestoreRecord {
     /// The node id of the server that has the restored data.
     pub node: u64,
-    /// A hash of what was restored.
+    /// A hash that identifies the restored data.
     pub origin: u64,
     /// The size of the backup.
     pub bytes: u64,

@@ -2,12 +2,14 @@
 //! file that records how far the log reaches, so that recovery can distinguish a lost tail from a
 //! torn write (`storage/end_mark.rs`).
 //!
+//! The log consists of segment files, and is written in blocks.
+//!
 //! | the mark is written | the log |
 //! |---|---|
 //! | within 100 ms after a block | does not wait |
 //! | after the first block of a segment | acknowledges that block only after the mark is written |
 //! | after each block, while the server stops | acknowledges each block only after the mark is written |
-//! | once a leader reveals that entries are lost | never continues; the server then stops to heal |
+//! | once a leader reveals that entries are lost | never continues; the server then stops, and gets a new copy of the data from its peers |
 //!
 //! The log does not wait for the mark if the disk has no space for the mark's file.
 
@@ -16,8 +18,7 @@ use crate::replica::action::{DiskQueue, ReplicaAction};
 use crate::replica::output::ReplicaOutput;
 use crate::types::Index;
 
-/// The delay of the end mark, so that one write of it covers several log blocks. The next
-/// housekeeping adds at most 25 ms.
+/// The delay from a write of the log to the write of the end mark, so that one mark covers several log blocks. The mark may be written up to 25 ms later, when the replica's periodic timer next fires.
 const DELAY_MS: u64 = 65;
 
 /// Tracks when the log's end mark must be written next.
@@ -25,7 +26,7 @@ const DELAY_MS: u64 = 65;
 pub(super) struct EndMarkSchedule {
     /// The time at which the next mark is due, if the log has blocks beyond the current mark.
     due_ms: Option<u64>,
-    /// An entry that this server has acknowledged and lost.
+    /// An entry that this server has acknowledged to the leader, but that its log no longer has.
     lost: Option<Index>,
 }
 
@@ -61,7 +62,7 @@ impl ReplicaPersistence {
             }
         }
 
-        if let Some(commit) = self.end_mark.lost.filter(|_| !self.is_mark_pending()) {
+        if let Some(commit) = self.end_mark.lost && !self.is_mark_pending() {
             output.push(ReplicaAction::LostEntries { commit, last: self.storage.last_index() });
         }
     }

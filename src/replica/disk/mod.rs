@@ -4,6 +4,19 @@
 //!   Ready ──> log writer ──> storage ──> queues ──> ReplicaAction::Write ──> DiskDone ──> raft, messages
 //!   store ──> snapshot writer ──┘
 //! ```
+//!
+//! The log writer (`replica/log`) orders the changes of the log. The storage converts each change into disk operations, and the queues pass those to the driver, which does the I/O. The log consists of segment files, and continues in a preallocated *spare* segment.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `queues` | queues the disk operations, and retries them on a full disk |
+//! | `unsynced` | tracks the Raft `Ready`s that are not durable yet |
+//! | `end_mark_schedule` | decides when to write the *end mark*, a file that records how far the log reaches |
+//! | `log_reader`, `snapshot_reader` | read log entries and snapshots |
+//! | `snapshot_schedule`, `snapshot_writer` | decide when to take a snapshot, and write it |
+//! | `reserve` | reserves disk space for the next snapshot |
+//! | `shrink` | shrinks the files after the store has shrunk |
+//! | `scrub` | verifies the files in the background |
 
 mod end_mark_schedule;
 mod log_reader;
@@ -88,7 +101,7 @@ impl ReplicaPersistence {
         self.disk_use
     }
 
-    /// Queues a change of the log.
+    /// Queues a change of the log for the log writer.
     pub(crate) fn request(&mut self, request: LogRequest) {
         self.log.queue.push_back(request);
     }
@@ -119,6 +132,7 @@ impl ReplicaPersistence {
         self.queues.write(DiskQueue::Spare, ops, output);
     }
 
+    /// Starts to measure the latency of the log write in flight, if it is a durable write.
     fn start_flush_timer(&self, latency: &mut LatencyMonitor) {
         if self.queues.is_flushing(DiskQueue::Log) {
             latency.flush_began();
@@ -151,8 +165,7 @@ impl ReplicaPersistence {
         true
     }
 
-    /// Handles a write that failed because the disk is full. A snapshot that it belongs to is
-    /// dropped; any other write is retried later. Nothing depends on the write yet.
+    /// Handles a write that failed because the disk is full. If the write is a chunk of a snapshot, that snapshot is dropped. Any other write is retried later, which is safe because nothing depends on it yet.
     ///
     /// # Panics
     /// When the write [cannot wait for free space](DiskOp::can_wait_for_space).

@@ -25,10 +25,11 @@ const DISK_FULL_RETRY_MS: u64 = 500;
 #[derive(Debug, Default)]
 pub(super) struct DiskOpQueues {
     queues: [DiskOpQueue; 4],
-    /// Writes that found the disk full, and when to retry them.
+    /// Writes that found the disk full, each as its retry time in ms, its queue and its operation.
     retries: Vec<(u64, DiskQueue, DiskOp)>,
 }
 
+/// One queue, whose writes are executed one after another.
 #[derive(Debug, Default)]
 struct DiskOpQueue {
     /// Set while a write is in flight, or waits for disk space.

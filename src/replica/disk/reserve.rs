@@ -6,7 +6,7 @@
 //!                                                  | excess |
 //! ```
 //!
-//! The *excess* is the older snapshot, and all spare segments but one. As the headroom shrinks:
+//! The log consists of segment files, some of which are preallocated *spares*. The *margin* is a fixed safety distance, and the *headroom* is the space into which the log may still grow. The *slack* is the margin plus the headroom. The *excess* files lie within the headroom: the older snapshot, and all spare segments but one. As the headroom shrinks:
 //!
 //! 1. The excess files are removed. A transfer of the older snapshot starts over.
 //! 2. The log before the last snapshot is dropped even if a follower needs it, and the next
@@ -14,12 +14,9 @@
 //! 3. While that snapshot is written, puts may use the headroom only in proportion to its progress,
 //!    and otherwise wait.
 //!
-//! With segments of 32 MiB, the margin is 96 MiB. The first two steps begin when the space beside
-//! the next snapshot falls below the margin and a quarter of a snapshot. After the second, a
-//! follower that catches up starts over. In the third, a follower that the majority does not need
-//! falls behind instead of delaying the puts (`node/put_backpressure.rs`). The reserve does not
-//! protect against other programs that fill the disk, and there is none on a filesystem that
-//! reports no size.
+//! With segments of 32 MiB, the margin is 96 MiB. Steps 1 and 2 begin when the slack falls below the margin plus a quarter of a snapshot. After step 2, a follower that catches up starts over. In step 3, a follower that the majority does not need falls behind instead of delaying the puts (`node/put_backpressure.rs`).
+//!
+//! The reserve does not protect against other programs that fill the disk, and there is none on a filesystem that reports no size.
 //!
 //! This module rejects no write, and makes none wait for a snapshot that cannot fit. On a disk that
 //! is too small for two snapshots, the log grows until the disk is full (`capacity/log_space.rs`).
@@ -34,8 +31,7 @@ use crate::replica::report::DiskUse;
 /// The safety margin of disk space, in log segments. Up to two segments are allocated ahead of the
 /// entries, and the third is for deletes and for entries in flight.
 const MARGIN_SEGMENTS: u64 = 3;
-/// A snapshot begins while the disk still has a headroom of the snapshot's size divided by this
-/// number, for the writes that arrive meanwhile.
+/// A snapshot begins while the log can still grow by the snapshot's size divided by this number. That space is for the writes that arrive during the snapshot.
 const HEADROOM_DIVISOR: u64 = 4;
 /// During any snapshot, the log may grow by a segment divided by this number, so that a light load
 /// never waits.
@@ -80,8 +76,7 @@ impl ReplicaPersistence {
             return;
         }
 
-        // Both figures can be too high: the storage counts writes that are not done yet, and the
-        // driver counts files of other programs.
+        // Take the lower of two sizes of this server's files, because each can be too high: the storage counts writes that are not done yet, and the driver counts files of other programs.
         let own_bytes = self.storage.disk_usage().total_bytes.min(disk_use.data_bytes);
         let usable_samples = &mut self.reserve.usable_samples;
         if usable_samples.len() == MAX_SAMPLES {
@@ -107,8 +102,7 @@ impl ReplicaPersistence {
 
     /// Returns whether a snapshot must begin now, because it would soon not fit any more.
     pub(super) fn is_snapshot_urgent(&self) -> bool {
-        // A log of less than one segment may lie in a single file, so that the snapshot would free
-        // nothing. Excess files must be removed first, because the snapshot needs their space.
+        // A log of less than one segment may lie in a single file, so that the snapshot would free nothing. The excess files (the older snapshot and extra spare segments) must be removed first, because the snapshot needs their space.
         self.schedule.log_bytes_since_snapshot() >= self.storage.segment_bytes()
             && self.is_space_tight()
             && self.snapshot_fits()
@@ -116,7 +110,7 @@ impl ReplicaPersistence {
             && !self.has_queued_removal()
     }
 
-    /// Removes excess files, or else the retained log, if the next snapshot needs their space.
+    /// Frees disk space if the next snapshot needs it. Removes the older snapshot and extra spare segments first, and then the log that is retained from before the last snapshot.
     pub(crate) fn make_space_for_snapshot(&mut self, raft: &mut Raft) {
         let Some(slack_bytes) = self.slack_bytes() else { return };
         let excess_bytes = self.storage.disk_usage().excess_bytes;
@@ -145,11 +139,11 @@ impl ReplicaPersistence {
     /// stays reserved for a retry.
     pub(super) fn reserve_for_retry(&mut self) -> bool {
         self.reserve.failure_count = self.reserve.failure_count.saturating_add(1);
-        let retries = self.reserve.failure_count <= MAX_RETRIES && self.snapshot_fits();
-        if !retries {
+        let may_retry = self.reserve.failure_count <= MAX_RETRIES && self.snapshot_fits();
+        if !may_retry {
             self.reserve.paced_bytes = None;
         }
-        retries
+        may_retry
     }
 
     /// Returns whether puts must wait so that the running snapshot keeps its disk space.

@@ -1,6 +1,6 @@
-//! Reads this server's files slowly in the background to verify them, and drives the repair of
-//! corrupt files (`storage/scrub.rs`). The periodic housekeeping starts the reads, so scrubbing
-//! adds no wake-ups to an idle server.
+//! *Scrubs* this server's files: reads them slowly in the background to verify them. One *pass* reads all files once. This module also drives the repair of corrupt files (`storage/scrub.rs`).
+//!
+//! The replica's periodic housekeeping starts the reads, so scrubbing adds no wake-ups to an idle server.
 
 use std::io;
 
@@ -16,14 +16,14 @@ use crate::storage::{FileName, ScrubPass};
 
 /// The size of one read. Verifying it takes about a millisecond at most.
 const READ_BYTES: usize = 512 << 10;
-/// The speed of the reads: 4 MB/s.
+/// The speed at which the files are read for verification: 4 MB/s.
 const BYTES_PER_MS: usize = 4 << 10;
 
 /// Schedules the passes that verify all files, and paces their reads.
 #[derive(Debug)]
 pub(super) struct ScrubSchedule {
     pass: ScrubPass,
-    /// The time at which the last pass began.
+    /// The time at which the last pass over all files began.
     began_ms: u64,
     /// Set if the next pass should begin as soon as possible.
     pub(super) is_requested: bool,
@@ -47,7 +47,7 @@ impl ScrubSchedule {
 }
 
 impl ReplicaPersistence {
-    /// Continues the repairs, and begins the next read if it is due.
+    /// Continues the repair of corrupt files, begins a pass over all files if one is due, and begins the next read of the current pass.
     pub(crate) fn scrub_files<R>(
         &mut self,
         config: &ReplicaConfig,
@@ -102,6 +102,7 @@ impl ReplicaPersistence {
         }
     }
 
+    /// Begins the next read of the current pass over the files, if it is due.
     fn read_to_scrub<R>(&mut self, output: &mut ReplicaOutput<R>, now_ms: u64) {
         if now_ms >= self.scrubbing.read_at_ms
             && let Some((file, offset, max_bytes)) = self.scrubbing.pass.next_read(READ_BYTES)

@@ -1,12 +1,11 @@
 //! Shrinks the files on disk after the store has shrunk, by taking an early snapshot.
 //!
 //! ```text
-//!   under a quarter of its peak ──> snapshot ──> the followers have passed it ──> remove the older files
+//!   the store falls under a quarter of its peak size ──> take a snapshot
+//!       ──> no follower needs the log before that snapshot ──> remove the older files
 //! ```
 //!
-//! The next snapshot is normally due once the log is as large as the last one. After a large
-//! delete, that can take months. Until then the files would keep their size, and each restart or
-//! new member would load all that was deleted.
+//! The next snapshot is normally due once the log is as large as the last snapshot. After a large delete, that can take months. Until then the files would keep their size, and each restart or new member would load all that was deleted.
 
 use super::ReplicaPersistence;
 use crate::raft::Raft;
@@ -15,8 +14,7 @@ use crate::replica::log::LogRequest;
 /// The store counts as shrunk once its peak size is this many times its current size. The extra
 /// snapshot then costs little compared with the writes that led to the peak.
 const PEAK_FACTOR: u64 = 4;
-/// The time for which the store must stay shrunk before the files follow. Under load, a compacted
-/// history soon grows back.
+/// The time for which the store must stay small before its files are shrunk too. Under load, a compacted history soon grows back.
 const LASTING_MS: u64 = 2_000;
 /// The least time between two snapshots that shrink the files. Otherwise a store that grows and
 /// shrinks repeatedly would recreate its log segments each time.
@@ -29,7 +27,7 @@ pub(super) struct ShrinkSchedule {
     min_peak_bytes: u64,
     /// The largest size of the store since the files last shrank.
     peak_bytes: u64,
-    /// The earliest time of the next snapshot.
+    /// The earliest time of the next snapshot that shrinks the files.
     due_ms: u64,
     /// Set from the request for the snapshot until the removal of the older files is queued.
     is_in_progress: bool,
@@ -48,6 +46,7 @@ impl ShrinkSchedule {
     /// Starts to shrink the files if the store has been far below its peak for long enough. Returns
     /// whether it has started.
     fn start_if_due(&mut self, store_bytes: u64, now_ms: u64) -> bool {
+        // While the peak is too small, or the store is not far below it, keep postponing the snapshot.
         if self.peak_bytes < self.min_peak_bytes.max(PEAK_FACTOR * store_bytes) {
             self.due_ms = self.due_ms.max(now_ms + LASTING_MS);
         }

@@ -2,9 +2,9 @@
 //! store.
 //!
 //! ```text
-//!   a follower needs a chunk   FileRead ──> file_read ──> raft
-//!   a snapshot arrives         chunk, chunk, ... ──> valid or corrupt ──> log
-//!   the store is loaded        FileRead, FileRead, ... ──> store
+//!   a follower needs a chunk   read_chunk ──> the driver reads ──> chunk_read ──> Raft sends it
+//!   a snapshot arrives         check, for each chunk ──> check_snapshot ──> the log writer installs or drops it
+//!   the store is loaded        load_snapshot ──> the driver reads ──> load_chunk ──> store, until the file ends
 //! ```
 
 use std::io;
@@ -177,7 +177,8 @@ impl ReplicaPersistence {
         // The file of a snapshot that is no longer kept may have been truncated during the read, so
         // the result is discarded.
         let is_kept = self.storage.has_snapshot(request.meta.index);
-        let chunk = result.ok().filter(|_| is_kept).map(|mut bytes| {
+        let chunk = if is_kept { result.ok() } else { None };
+        let chunk = chunk.map(|mut bytes| {
             let is_last = bytes.len() < max_bytes;
             bytes.truncate(max_bytes - 1);
             (bytes, is_last)

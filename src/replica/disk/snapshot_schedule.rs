@@ -4,18 +4,12 @@
 //! about twice. A disk with little free space uses the *short threshold* instead: half that size,
 //! with an upper limit.
 //!
-//! Some of the log before a snapshot is retained, so that a follower that was briefly away can
-//! catch up from the log, which is cheaper than a snapshot. More is retained for a follower that is
-//! catching up, or it would need each new snapshot in turn. Until that follower has passed the last
-//! snapshot, the next one would free nothing, and is postponed. Retention and postponement both end
-//! after twice the snapshot's size of log, because a follower that needs more is slower than the
-//! writes. They end earlier if the next snapshot needs the disk space (`reserve`).
+//! Some of the log before a snapshot is retained, so that a follower that was briefly away can catch up from the log, which is cheaper than a snapshot. More is retained for a follower that is catching up, or it would need each new snapshot in turn. Until that follower has passed the last snapshot, the next snapshot would free nothing, and is postponed. Retention and postponement both end once the log has grown by twice the snapshot's size, because a follower that needs more is slower than the writes. They end earlier if the next snapshot needs the disk space (`reserve.rs`).
 //!
 //! Servers that apply the same log would all take their snapshots, and load their disks, at the
 //! same time. So each server lowers its threshold by up to a quarter, depending on its id.
 //!
-//! A restart replays the log, and small or costly commands take much longer to replay than their
-//! size suggests. So the number of commands and their work also count, against the short threshold.
+//! A restart replays the log, and small or costly commands take much longer to replay than their size suggests. So the number of commands and their *work* (the keys that they visit and the bytes that they copy) are converted to bytes of log too, and compared with the short threshold.
 //!
 //! If the disk is nearly full, a snapshot is taken early and no log before it is retained.
 
@@ -24,13 +18,11 @@ use std::collections::VecDeque;
 use crate::replica::config::SnapshotPolicy;
 use crate::types::{Index, LogSpace, NodeId, SnapshotMeta};
 
-/// The approximate number of log positions, within `retained_bytes`, at which the retained log may
-/// begin.
+/// The log that is retained from before a snapshot can begin only at certain entries. This is about how many of them lie within `SnapshotPolicy::retained_bytes` of log.
 const MAX_BOUNDARIES: u64 = 256;
-/// One unit of store work counts as this many bytes of log. 32 MiB then correspond to about a
-/// second of replay.
+/// One unit of the store's work, such as a visited key, counts as this many bytes of log. 32 MiB then correspond to about a second of replay.
 const WORK_BYTES: u64 = 32;
-/// One command counts as this many bytes of log, which is the size of a small put.
+/// One command counts as this many bytes of log in the estimate of the replay time. That is the size of a small put.
 const COMMAND_BYTES: u64 = 96;
 /// The log may grow to the size of a snapshot only if the disk has space for two snapshots plus
 /// this many times `min_log_bytes`.
@@ -59,8 +51,10 @@ pub(super) struct SnapshotSchedule {
     pub(super) is_requested: bool,
     /// The free space of the disk, at the last report.
     pub(super) free_bytes: u64,
-    /// The largest size of the store since the last snapshot was saved, and its current size.
-    store_bytes: (u64, u64),
+    /// The size that a snapshot of the store would have now.
+    store_bytes: u64,
+    /// The largest value of `store_bytes` since the last snapshot was saved.
+    peak_store_bytes: u64,
     /// The size of the store when the last snapshot was started.
     pub(super) store_bytes_at_start: u64,
     /// The last snapshot, if log from before it is retained.
@@ -86,7 +80,8 @@ impl SnapshotSchedule {
             command_count: 0,
             is_requested: false,
             free_bytes: 0,
-            store_bytes: (0, 0),
+            store_bytes: 0,
+            peak_store_bytes: 0,
             store_bytes_at_start: 0,
             retained: None,
             boundaries: VecDeque::new(),
@@ -123,12 +118,13 @@ impl SnapshotSchedule {
 
     /// Records the size that a snapshot of the store would have.
     pub(super) fn record_store_size(&mut self, bytes: u64) {
-        self.store_bytes = (self.store_bytes.0.max(bytes), bytes);
+        self.store_bytes = bytes;
+        self.peak_store_bytes = self.peak_store_bytes.max(bytes);
     }
 
     /// Returns the size that a snapshot of the store would have, as last recorded.
     pub(super) fn store_bytes(&self) -> u64 {
-        self.store_bytes.1
+        self.store_bytes
     }
 
     /// Returns the size of the log that a snapshot would replace.
@@ -143,9 +139,8 @@ impl SnapshotSchedule {
         }
         // The disk is nearly full, so take a snapshot as soon as it frees a useful amount: the log,
         // plus what the store has shrunk by.
-        let (largest_bytes, bytes) = self.store_bytes;
-        debug_assert!(bytes <= largest_bytes, "the peak includes the current size");
-        let freed_bytes = self.log_bytes_since_snapshot() + (largest_bytes - bytes);
+        debug_assert!(self.store_bytes <= self.peak_store_bytes, "the peak includes the current size");
+        let freed_bytes = self.log_bytes_since_snapshot() + (self.peak_store_bytes - self.store_bytes);
         self.log_bytes_since_snapshot() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
     }
 
@@ -171,7 +166,7 @@ impl SnapshotSchedule {
 
     /// Returns the amount of log after which a snapshot is due.
     pub(super) fn threshold_bytes(&self) -> u64 {
-        let needed_bytes = 2 * self.store_bytes.1 + SPARE_LOGS * self.policy.min_log_bytes;
+        let needed_bytes = 2 * self.store_bytes + SPARE_LOGS * self.policy.min_log_bytes;
         let long_bytes = if self.free_bytes >= needed_bytes { self.last_snapshot_bytes } else { 0 };
         self.staggered(self.short_threshold_bytes().max(long_bytes))
     }
@@ -182,6 +177,7 @@ impl SnapshotSchedule {
         (self.last_snapshot_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
     }
 
+    /// Lowers a threshold by this server's own fraction, so that the members take their snapshots at different times.
     fn staggered(&self, log_bytes: u64) -> u64 {
         log_bytes - log_bytes * self.stagger / 1024
     }
@@ -191,7 +187,7 @@ impl SnapshotSchedule {
         self.is_requested = false;
         self.work_bytes = 0;
         self.command_count = 0;
-        self.store_bytes_at_start = self.store_bytes.1;
+        self.store_bytes_at_start = self.store_bytes;
         self.previous_snapshot_start_bytes =
             std::mem::replace(&mut self.snapshot_start_bytes, self.applied_bytes);
     }
@@ -227,14 +223,17 @@ impl SnapshotSchedule {
         is_disk_size_known: bool,
     ) -> Index {
         self.last_snapshot_bytes = len_bytes;
-        self.store_bytes.0 = self.store_bytes_at_start.max(self.store_bytes.1);
+        self.peak_store_bytes = self.store_bytes_at_start.max(self.store_bytes);
 
         let after = index.next();
-        let Some((oldest, _)) = self.boundaries.front().filter(|_| log_space == LogSpace::Enough)
-        else {
+        if log_space != LogSpace::Enough {
+        return after;
+        }
+        let Some((oldest, _)) = self.boundaries.front() else {
             return after;
         };
 
+        // Finds the latest entry from which at least `bytes` of log remain, or else the oldest possible one.
         let keeping = |bytes: u64| {
             let is_enough = |(_, at_bytes): &&(Index, u64)| self.applied_bytes - at_bytes >= bytes;
             self.boundaries.iter().rev().find(is_enough).map_or(*oldest, |(index, _)| *index)

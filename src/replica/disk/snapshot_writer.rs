@@ -4,8 +4,7 @@
 //!   start ──> a page of the view ──> write ──> pause ──> ... ──> wait for the log ──> rename ──> saved
 //! ```
 //!
-//! A view of the store keeps the snapshot consistent while clients go on writing. Small
-//! pages and pauses keep the server responsive, and leave most of the disk's time to the log.
+//! The writer reads the store through a *view*: a paginated read at one revision. That keeps the snapshot consistent while clients go on writing, but overwritten values stay in memory until the view has read them. Small pages and pauses keep the server responsive, and leave most of the disk's time to the log.
 
 use super::ReplicaPersistence;
 use crate::raft::Raft;
@@ -35,11 +34,9 @@ const ABANDONED_PAUSE_MS: u64 = 5_000;
 /// The delay before the retry of a snapshot that found the disk full although it should have fit.
 /// It is short because puts may wait meanwhile.
 const RETRY_PAUSE_MS: u64 = 500;
-/// The snapshot's view pins overwritten values in memory, so a slow snapshot is costly under load.
-/// The writer therefore pauses between steps only while the log since its start is at most
-/// `PACED_LOG_BYTES` plus its written size divided by `PACED_LOG_SHARE`, and neither memory nor
-/// disk space is low.
+/// The writer pauses between its steps only while the log has grown by at most this much since the snapshot began, plus the allowance from `PACED_LOG_SHARE`, and while neither memory nor disk space is low. A slow snapshot is costly under load, because it keeps overwritten values in memory.
 const PACED_LOG_BYTES: u64 = 32 << 20;
+/// The written size of the snapshot, divided by this number, is added to `PACED_LOG_BYTES`.
 const PACED_LOG_SHARE: u64 = 16;
 
 /// A snapshot that is being written.
@@ -60,13 +57,13 @@ pub(super) struct SnapshotWriter {
 
 #[derive(Debug)]
 enum SnapshotWriteStage {
-    /// The pages of the view are being written.
+    /// The pages of the store are being written.
     Writing(SnapshotEncoder),
     /// The file is complete.
     Written,
     /// The file is being synced and renamed to its final name.
     Renamed,
-    /// Older snapshots are being removed.
+    /// The snapshot is durable, and older snapshots are being removed.
     Saved,
     /// The incomplete file is being removed, because the disk was full, or the store was replaced
     /// or is corrupt. The next snapshot waits for `pause_ms` after that.
@@ -92,7 +89,7 @@ impl ReplicaPersistence {
         is_due && self.writer.is_none() && !store.is_corrupt()
     }
 
-    /// Returns whether a due snapshot is postponed, because a follower has not passed the last one.
+    /// Returns whether a due snapshot is postponed, because a follower still needs the log up to the last snapshot, so that a new one would free nothing.
     fn waits_for_follower(&self, raft: &Raft) -> bool {
         let first = self.storage.snapshot_index().next();
         raft.first_needed_index().is_some_and(|needed| needed <= first)
@@ -101,7 +98,7 @@ impl ReplicaPersistence {
             && !self.is_space_tight()
     }
 
-    /// Begins to write a view of the store to the snapshot `meta`.
+    /// Begins to write the snapshot that `meta` describes. `view` reads the store as of that snapshot's last entry.
     pub(crate) fn begin_snapshot<R>(
         &mut self,
         meta: SnapshotMeta,
@@ -176,7 +173,7 @@ impl ReplicaPersistence {
                 self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
             // The store may be ahead of the durable log, but a snapshot file must not be: recovery
-            // would take it for one from the leader, and discard the log (`unsynced`).
+            // would take it for one from the leader, and discard the log (`unsynced.rs`).
             SnapshotWriteStage::Written if raft.durable_index() < writer.meta.index => {
                 pause_ms = LOG_WAIT_MS;
                 (SnapshotWriteStage::Written, Vec::new())
@@ -294,8 +291,7 @@ impl ReplicaPersistence {
         ops
     }
 
-    /// Returns whether a snapshot is being written and is not waiting for disk space, so that it
-    /// will end and release its view of the store.
+    /// Returns whether a snapshot is being written and is not waiting for disk space. Such a snapshot will end on its own, and release the overwritten values that it keeps in memory.
     pub(crate) fn is_snapshotting(&self) -> bool {
         let is_writing = |writer: &SnapshotWriter| {
             !matches!(

@@ -24,10 +24,12 @@
 //!   heartbeat beyond its log as corruption. An empty append carries a higher commit index
 //!   (`raft/progress.rs`).
 //!
-//! Beyond these limits a member applies only what is durable, which slows a leader down to its
-//! disk. It does the same while a file is repaired, after a change of the leader, the members or
-//! the format, after a broken link to the leader, and as a follower whose disk is 4,096 messages
-//! behind. If a leader stays that slow, it transfers leadership (`latency.rs`).
+//! Beyond these limits a member applies only what is durable, which slows a leader down to the speed of its disk. If a leader stays that slow, it transfers leadership (`latency.rs`). A member also applies only what is durable:
+//!
+//! - while a file is repaired;
+//! - after a change of the leader, the members or the format;
+//! - after a broken link to the leader;
+//! - as a follower whose disk is 4,096 messages behind.
 
 use std::collections::VecDeque;
 
@@ -66,8 +68,7 @@ impl ReplicaPersistence {
         messages: Vec<(NodeId, RaftMessage)>,
         output: &mut ReplicaOutput<R>,
     ) {
-        // While this server's disk is full, the leader keeps resending a message. One queued
-        // response to it is enough.
+        // While this server's disk is full, the leader keeps resending a message, and each copy yields the same response. Queue that response only once.
         let is_repeated = |last: &UnsyncedReady| last.messages == messages;
         if !must_sync
             && (messages.is_empty() || self.unsynced.readies.back().is_some_and(is_repeated))
@@ -84,7 +85,9 @@ impl ReplicaPersistence {
         self.unsynced.log_bytes += ready.log_bytes;
         self.unsynced.readies.push_back(ready);
 
-        persist.snapshot_writes.iter().for_each(|chunk| self.incoming_snapshot.check(chunk));
+        for chunk in &persist.snapshot_writes {
+        self.incoming_snapshot.check(chunk);
+        }
         output.trace(|| TraceStep::Persist(persist.clone()));
         self.request(LogRequest::Persist(persist));
     }
@@ -107,8 +110,7 @@ impl ReplicaPersistence {
         output.send_raft(messages);
     }
 
-    /// Returns whether the disk has enough free space and needs no repair. A repair abandons the
-    /// rest of the last segment, on which unsynced entries may rely.
+    /// Returns whether the disk has enough free space and no corrupt file needs a repair. A repair abandons the rest of the last log segment, on whose space the entries that are not durable yet may rely.
     pub(crate) fn is_healthy(&self) -> bool {
         self.storage.log_space() == LogSpace::Enough && !self.storage.is_corrupt()
     }

@@ -11,17 +11,19 @@
 //! links and disks busy. The batches then leave through a [`SendWindow`], so that a lease renewal
 //! or a heartbeat never waits behind much data.
 //!
+//! A *window* is a limit on the bytes in flight. A member's *share* is its part of the leader's window; the leader grants it in the *receipt* that acknowledges a forwarded batch. A batch is *open* while more writes can join it, and *closed* afterwards. A *renewal* is a write that keeps leases alive.
+//!
 //! These are all the throttles between a handler and the commit. Each is needed in one situation:
 //!
 //! | throttle | holds back | without it |
 //! |---|---|---|
-//! | share | a member's writes, beyond its part of the leader's window | an overloaded cluster commits only writes whose clients have given up |
+//! | share | a member's writes that exceed its share | an overloaded cluster commits only writes whose clients have given up |
 //! | memory (`capacity/memory.rs`) | puts, while the memory could not hold all that are in flight | the process exceeds its limit |
 //! | snapshot (`node/put_backpressure.rs`) | puts, while a snapshot must first free space | the log fills the disk space that the snapshot needs |
-//! | queue | deletes and renewals, which the memory and snapshot throttles let pass, and forwarded writes, which the leader accepts beyond any share | a stalled leader queues them without a bound |
-//! | window of the leader | batches, beyond what a majority stores in a short time | leases expire behind a bulk load |
-//! | window of a follower | batches, beyond what its link to the leader carries in that time | leases expire behind a bulk load on a slow link to a fast leader |
-//! | [`BatchSpacing`] | a batch that could still grow, while two are in flight | each write costs all members a message and a flush |
+//! | queue size | deletes, renewals and forwarded writes, while the replica's queue is too long | a stalled leader queues them without a bound: deletes and renewals pass the memory and snapshot throttles, and the leader accepts forwarded writes beyond any share |
+//! | window of the leader | batches, beyond what a majority stores in a short time | leases expire because their renewals wait behind a bulk load |
+//! | window of a follower | batches, beyond what its link to the leader carries in a short time | renewals wait behind a bulk load on a slow link to a fast leader |
+//! | [`BatchSpacing`] | an open batch, while two batches are in flight | each write costs all members a message and a flush |
 //! | pause after a rejection | the batches of a follower | the follower resends them as fast as its link allows |
 //! | appends in flight (`raft/progress.rs`) | the entries for one follower | the leader's memory fills with messages for a slow follower |
 //!
@@ -46,14 +48,12 @@ use window::{INITIAL_BYTES, MIN_DELAY_MS, SendWindow};
 
 /// The time for which a follower stops forwarding after the leader has rejected a batch.
 pub(crate) const REJECTED_PAUSE_MS: u64 = 50;
-/// The size of the write queue at which deletes wait, and at which a leader rejects forwarded
-/// writes. The per-member shares do not bound this queue well, because each of up to 31 followers
-/// has its own share.
+/// The size of the write queue at which deletes wait, and at which a leader rejects forwarded writes. Each member also limits its own outstanding writes, but up to 31 followers together could still queue too much.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The size of the renewal queue at which renewals wait. It is enough to renew the maximum number
 /// of leases, each in its own command.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
-/// With this many batches in flight, the open batch waits briefly for more writes. Each batch costs
+/// With this many batches in flight, the next batch waits briefly for more writes. Each batch costs
 /// every member messages and a disk write, and a disk executes one write at a time anyway.
 const ENOUGH_IN_FLIGHT: usize = 2;
 
@@ -73,8 +73,7 @@ pub enum WriteKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchClass {
     Writes,
-    /// A part that was split off the front of a batch of writes. It counts against no limit,
-    /// because only the last part of a split batch does.
+    /// A part that was split off the front of a batch of writes. It does not count as a batch in flight, so that a split batch counts only once, with its last part.
     Part,
     Renewals,
 }
@@ -127,7 +126,7 @@ pub(crate) struct AdmissionConditions {
     /// writes.
     pub(crate) is_unavailable: bool,
     pub(crate) round_trip_ms: u64,
-    /// See `ReplicaTuning::max_share_bytes`.
+    /// The most bytes of uncommitted writes that one write queue of the service may have in the replica.
     pub(crate) max_share_bytes: usize,
 }
 
@@ -139,8 +138,7 @@ pub(crate) struct FlowControl {
     pub(crate) uncommitted: SendWindow,
     /// The window of the forwarded batches that the leader has not received yet, by batch number.
     pub(crate) unreceived: SendWindow,
-    /// The bytes of writes that the leader allows this follower to have outstanding, from its last
-    /// receipt.
+    /// The bytes of writes that the leader allows this follower to have outstanding, as stated in its last acknowledgement of a forwarded batch.
     granted_bytes: usize,
     writes: BatchPacing,
     renewals: BatchPacing,
@@ -208,8 +206,7 @@ impl FlowControl {
                 Err(BackpressureReason::Backlog)
             }
             WriteKind::Renewal => Ok(()),
-            // Admit the write so that it fails in the replica, and its client gets the cause
-            // instead of waiting.
+            // This server has no leader or no working disk. Admit the write so that it fails in the replica, and its client gets the cause instead of waiting.
             _ if conditions.is_unavailable => Ok(()),
             _ if admitted_bytes < self.share_bytes(conditions) => Ok(()),
             _ if conditions.has_leader => Err(BackpressureReason::Backlog),
@@ -258,8 +255,7 @@ impl FlowControl {
         self.writes.admit(in_flight, is_closed, now_ms).then_some(max_bytes)
     }
 
-    /// Returns whether the next batch of renewals may be sent now. Renewals are not limited by a
-    /// window.
+    /// Returns whether the next batch of lease renewals may be sent now. Renewals are exempt from the limit on the bytes in flight.
     pub(crate) fn admit_renewals(
         &mut self,
         route: BatchRoute,
@@ -267,11 +263,11 @@ impl FlowControl {
         is_closed: bool,
         now_ms: u64,
     ) -> bool {
-        let is_open = match route {
+        let may_send = match route {
             BatchRoute::Log => true,
             BatchRoute::Link => self.renewals.resume_at_ms.is_none_or(|at_ms| now_ms >= at_ms),
         };
-        is_open && self.renewals.admit(in_flight, is_closed, now_ms)
+        may_send && self.renewals.admit(in_flight, is_closed, now_ms)
     }
 
     /// Returns the time after `now_ms` at which a batch that waits for the minimum gap between
@@ -284,8 +280,7 @@ impl FlowControl {
         self.is_overdue = is_overdue;
     }
 
-    /// Records the share that the leader has granted in a receipt. A receipt without a share grants
-    /// the maximum.
+    /// Records how many bytes of writes the leader allows this follower to have outstanding. `None` grants the maximum.
     pub(crate) fn set_granted_share(&mut self, share_bytes: Option<u32>) {
         self.granted_bytes = share_bytes.map_or(MAX_WINDOW_BYTES, |bytes| bytes as usize);
     }
@@ -301,7 +296,7 @@ impl FlowControl {
         self.pacing(class).resume_at_ms = None;
     }
 
-    /// Resets the share that the former leader granted, and the pauses after its rejections.
+    /// Resets the limit on outstanding writes that the former leader granted, and the pauses after its rejections.
     pub(crate) fn leader_changed(&mut self) {
         self.granted_bytes = INITIAL_BYTES;
         self.writes.resume_at_ms = None;

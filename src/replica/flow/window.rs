@@ -41,8 +41,10 @@ pub(crate) struct SendWindow {
     base_latency_ms: u64,
     /// The part of the base latency that does not depend on the size of a batch.
     fixed_latency_ms: u64,
-    /// The arrival time and the latency of the last batch that was sent under light load.
-    last_light_sample: (u64, u64),
+    /// The arrival time of the last batch that was sent under light load.
+    light_arrived_ms: u64,
+    /// The latency of that batch, or `u64::MAX` before the first one.
+    light_latency_ms: u64,
     in_flight: VecDeque<InFlightBatch>,
     /// The total size of the batches in flight.
     len_bytes: usize,
@@ -71,7 +73,8 @@ impl SendWindow {
             limit_bytes: INITIAL_BYTES,
             base_latency_ms: u64::MAX,
             fixed_latency_ms: 0,
-            last_light_sample: (0, u64::MAX),
+            light_arrived_ms: 0,
+            light_latency_ms: u64::MAX,
             in_flight: VecDeque::new(),
             len_bytes: 0,
         }
@@ -127,14 +130,13 @@ impl SendWindow {
             let latency_ms = now_ms.saturating_sub(batch.sent_ms).max(1);
             self.measure(&batch, latency_ms);
             self.resize(&batch, latency_ms);
-            if batch.group_bytes <= LIGHT_BYTES && batch.sent_ms >= self.last_light_sample.0 {
+            if batch.group_bytes <= LIGHT_BYTES && batch.sent_ms >= self.light_arrived_ms {
                 self.prepare_for_burst(latency_ms, now_ms);
             }
         }
     }
 
-    /// Updates the base latency and the fixed latency. Any batch can lower them, but only a batch
-    /// that was not queued behind much data can raise them.
+    /// Updates the base latency (of a batch that waits behind no other) and the fixed latency (the part of it that does not depend on the size). Any batch can lower them, but only a batch that was not queued behind much data can raise them.
     fn measure(&mut self, batch: &InFlightBatch, latency_ms: u64) {
         if batch.measures_base_latency {
             self.base_latency_ms = latency_ms;
@@ -173,11 +175,13 @@ impl SendWindow {
     /// the window to grow. Two consecutive batches must have been slow, because a brief stall can
     /// make a single one look slow.
     fn prepare_for_burst(&mut self, latency_ms: u64, now_ms: u64) {
-        let (_, earlier_ms) = std::mem::replace(&mut self.last_light_sample, (now_ms, latency_ms));
+        self.light_arrived_ms = now_ms;
+        let earlier_ms = std::mem::replace(&mut self.light_latency_ms, latency_ms);
         let bytes = 2 * self.fixed_latency_ms.min(earlier_ms) * INITIAL_BYTES_PER_MS;
         self.set_limit(self.limit_bytes.max(bytes as usize));
     }
 
+    /// Sets the window to `bytes`, within its bounds. The upper bound is half of `MAX_WINDOW_BYTES` on a low-latency path, and grows with the allowed delay.
     fn set_limit(&mut self, bytes: usize) {
         let max_bytes = MAX_WINDOW_BYTES as u64 / 2 * self.delay_ms() / MIN_DELAY_MS;
         self.limit_bytes = bytes.clamp(MIN_BYTES, MAX_WINDOW_BYTES.min(max_bytes as usize));

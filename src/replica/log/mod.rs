@@ -16,8 +16,9 @@
 //!  Truncate       drop the front of the log
 //!  RemoveExcess   remove the older snapshot, or else spare segments
 //!  Repair         take the next step of the repair of corrupt files
-//!  Enter          append the first entry of a new cluster > cluster id > Entered
-//!  ... each       > prepare a spare segment
+//!  Enter          append the first entry of a new cluster > write the cluster id > Entered
+//!  Ballot         write the Paxos state for creating a cluster > BallotStored
+//!  after each     prepare a spare segment
 //!
 //!  install     check ── valid ──> rename > mark as durable > restart the log > load > SnapshotInstalled
 //!                └───── corrupt > remove > SnapshotRejected
@@ -28,7 +29,7 @@
 //! log restarts after it (Raft §7), so a crash between any two steps leaves one complete history.
 //!
 //! # Group commit
-//! Requests that wait while the disk is busy become one write (DeWitt et al. 1984).
+//! The `Persist` requests that wait while the disk is busy form a *group*, and become one write (DeWitt et al. 1984).
 //!
 //! ```text
 //!  queue: P1 P2 P3 T P4     P: persist   T: truncate
@@ -39,11 +40,9 @@
 //! stays at one write under low load, and the throughput rises with the load.
 //!
 //! # A full disk
-//! The log continues only in spare segments, which are created in advance. If there is none,
-//! entries wait for one. Only a truncation, which may free a segment, overtakes them. Entries that
-//! do not fit never join a group that fits without them. The entries of that group may already be
-//! applied, so the snapshot that would free a segment waits for the group, and the two would
-//! deadlock.
+//! The log continues only in *spare* segments: files that are created in advance. If there is none, entries wait for one. Only a truncation, which may free a segment, overtakes them.
+//!
+//! Entries that do not fit never join a group that fits without them, because that could deadlock. The group's entries may already be applied. A snapshot of them must wait until they are durable, while the enlarged group would wait for the segment that only this snapshot can free.
 //!
 //! # Call order
 //! A call of [`next`](LogWriter::next) confirms that the last step is done. After a
@@ -91,7 +90,7 @@ pub(super) enum LogRequest {
     Persist(PersistRequest),
     /// Drop the log before this index, which a durable snapshot covers.
     Truncate(Index),
-    /// Free disk space: see [`DurableStorage::remove_excess`].
+    /// Free disk space by removing the older snapshot, or else spare segments. See [`DurableStorage::remove_excess`].
     RemoveExcess,
     /// Take the next step of the [repair](DurableStorage::repair) of corrupt files.
     Repair,
@@ -115,7 +114,7 @@ pub(super) enum LogStep {
     Check(SnapshotMeta),
     /// Replace the contents of the store with the durable snapshot at this index.
     Load(Index),
-    /// All [`Persist`]s up to this number are durable.
+    /// All [`PersistRequest`]s up to this number are durable.
     Persisted(ReadyNumber),
     /// The snapshot from the leader was dropped. Nothing else changed.
     SnapshotRejected(Index, SnapshotRejection),
@@ -151,7 +150,7 @@ pub(super) struct LogWriter {
     /// A snapshot whose last chunk was written. It is checked and installed after that chunk is
     /// acknowledged.
     received: Option<SnapshotMeta>,
-    /// The index of the snapshot whose chunk was written last.
+    /// The index of the snapshot from the leader whose chunk was written last.
     writing: Index,
     /// The snapshot that is being checked. No other step is taken meanwhile.
     verifying: Option<SnapshotMeta>,
@@ -241,9 +240,7 @@ impl LogWriter {
         self.queue.is_empty() && self.pending_ops.is_empty() && self.verifying.is_none()
     }
 
-    /// Returns a step that may provide a segment for the entries that wait for space. A queued
-    /// truncation is executed early for that purpose. It stays in the queue, and has no effect the
-    /// second time.
+    /// Returns a step that may provide a log segment for the entries that wait for space. A queued truncation can free one, so it is executed early. The truncation stays in the queue, and has no effect the second time.
     fn make_space(&self, storage: &mut DurableStorage) -> Option<LogStep> {
         let truncation = self.queue.iter().find_map(|request| match request {
             LogRequest::Truncate(first_retained) => {
@@ -389,9 +386,7 @@ impl PersistRequest {
         self.entries.iter().map(Entry::log_bytes).sum()
     }
 
-    /// Returns whether `next` can join this group, which requires that its entries directly follow
-    /// the group's. Snapshot chunks are written after the entries, so nothing can join a group that
-    /// has some.
+    /// Returns whether `next` can be written together with this request, which requires that its entries directly follow those of this one. Snapshot chunks are written after the entries, so nothing can be added to a request that has some.
     fn can_merge(&self, next: &PersistRequest) -> bool {
         let adjacent = self.entries.last().zip(next.entries.first());
         self.snapshot_writes.is_empty()

@@ -1,5 +1,4 @@
-//! Runs random requests against a model of the log: however they are grouped, the disk holds
-//! exactly what is acknowledged.
+//! Tests the log writer with random requests, against a model of the log. However the writer merges requests into disk writes, the disk must hold exactly what it has acknowledged.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +12,7 @@ use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 const SEEDS: u64 = 200;
 const STEPS: u64 = 500;
-/// A header and three blocks, so that segments fill up often.
+/// The size of a log segment: a header and three blocks, so that segments fill up often.
 const SEGMENT_BYTES: u64 = 4 * BLOCK_BYTES as u64;
 
 #[test]
@@ -48,6 +47,7 @@ struct ModelLog {
     terms: BTreeMap<Index, Term>,
 }
 
+/// A log writer without real files, and the logs that the model expects from it.
 struct LogTestWorld {
     log: LogWriter,
     storage: DurableStorage,
@@ -56,7 +56,7 @@ struct LogTestWorld {
     term: Term,
     /// The log once all pushed requests are done.
     pushed: ModelLog,
-    /// The log after each Persist that is not acknowledged yet.
+    /// The log after each `PersistRequest` that is not acknowledged yet.
     expected: VecDeque<(ReadyNumber, ModelLog)>,
     on_disk: ModelLog,
     /// Whether a received snapshot is being installed. Raft appends no entries meanwhile.
@@ -82,6 +82,7 @@ impl LogTestWorld {
         }
     }
 
+    /// Takes a step of the log writer, queues a request, or completes background work, at random.
     fn random_step(&mut self) {
         match self.prng.below(16) {
             0..6 => self.step(),
@@ -104,6 +105,7 @@ impl LogTestWorld {
         }
     }
 
+    /// Runs the log writer until it is idle, and checks that the disk has all that was requested.
     fn finish(&mut self) {
         while !self.log.is_idle() {
             self.complete_spare();
@@ -114,6 +116,7 @@ impl LogTestWorld {
         assert_eq!(self.storage.last_index(), self.pushed.last());
     }
 
+    /// Takes one step of the log writer, and updates the model.
     fn step(&mut self) {
         match self.log.next(&mut self.storage) {
             None => assert!(self.log.is_idle() || self.is_preparing_spare),
@@ -138,6 +141,7 @@ impl LogTestWorld {
         }
     }
 
+    /// Checks that the disk holds exactly the log that is expected after request `number`.
     fn acknowledge(&mut self, number: ReadyNumber) {
         let covered = self.expected.partition_point(|(expected, _)| *expected <= number);
         let (last, log) = self.expected.drain(..covered).next_back().expect("acknowledged once");
@@ -145,13 +149,14 @@ impl LogTestWorld {
         assert_eq!(log, self.on_disk);
     }
 
-    /// Pushes a Persist with a new term, if there is one, and entries of the current term.
+    /// Queues a `PersistRequest` with a new term, if there is one, and entries of the current term.
     fn push(&mut self, term: Option<Term>, indexes: std::ops::Range<u64>) {
         let entries = indexes.map(|index| Entry::noop(Index(index), self.term)).collect();
         let hard_state = term.map(|term| HardState { term, vote: None });
         self.push_persist(hard_state, entries, Vec::new());
     }
 
+    /// Replaces the end of the log with entries of a new term, as a new leader would.
     fn overwrite_tail(&mut self) {
         let kept = self.pushed.base.max(self.storage.snapshot_index());
         let last = self.pushed.last();

@@ -1,7 +1,6 @@
-//! Runs the golden scripts. Each one shows a behaviour of the log writer, with a storage whose ops
-//! are done at once.
+//! Tests the log writer with the golden scripts in `testscripts/`. Each script lists commands and their expected output. There are no real files, so each disk operation counts as done at once.
 //!
-//! `persist` and other requests print nothing. `run` prints the steps that follow from them.
+//! `persist` and the other requests print nothing. `run` prints the steps that the log writer takes for them.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -23,7 +22,7 @@ use crate::types::{
 
 test_each_path! { in "./src/replica/log/testscripts" as golden => run_script }
 
-/// A header and three blocks.
+/// The size of a log segment: a header and three blocks.
 const SEGMENT_BYTES: u64 = 4 * BLOCK_BYTES as u64;
 
 fn run_script(path: &Path) {
@@ -44,7 +43,7 @@ struct LogScript {
 /// `INDEX@TERM:4000` is an entry with a value of 4000 bytes.
 #[derive(goldenscript::Command)]
 enum LogScriptCommand {
-    /// Pushes a Persist.
+    /// Queues a `PersistRequest`.
     Persist {
         number: u64,
         /// The new term and vote, as `TERM:CANDIDATE`.
@@ -56,17 +55,17 @@ enum LogScriptCommand {
         #[arg(key)]
         parts: Option<String>,
     },
-    /// Pushes a truncation.
+    /// Queues the truncation of the log before this index.
     Truncate(u64),
-    /// Pushes the creation of a cluster. Its first entry is 1@1.
+    /// Queues the creation of the cluster with this id. Its first entry is 1@1.
     Create(u64),
-    /// Pushes the request to join a cluster.
+    /// Queues the request to join the cluster with this id.
     Join(u64),
-    /// Takes steps until there are none, or until a snapshot must be checked.
+    /// Takes steps of the log writer until there are none, or until a snapshot must be checked.
     Run,
-    /// Takes one step.
+    /// Takes one step of the log writer.
     Next,
-    /// Reports whether the received snapshot is valid, and runs.
+    /// Reports whether the received snapshot is valid, and continues like `Run`.
     Verified(bool),
     /// Makes this server's own snapshot at this index durable.
     Snapshot(u64),
@@ -214,7 +213,7 @@ fn show_ops(ops: &[DiskOp]) -> String {
     text
 }
 
-/// Shows the file, the range and the entries of a write. The first part is never a new entry.
+/// Shows the file, the range and the entries of a write. The first part of a write was already on disk, so it is skipped.
 fn show_write(write: &BlockWrite) -> String {
     let mut text = format!("{} {}..{}", short(write.file), write.offset, write.end());
     let entries =

@@ -1,5 +1,7 @@
 //! The messages between servers on a peer link: those of Raft, and those of the replica itself.
 //!
+//! A follower passes its clients' writes to the leader in one of three ways. `Propose` is the usual one: the follower finds the outcome in the log. `Forward` is for lease renewals: the leader responds with their position in the log. `Delegate` is for a follower whose log is full: the leader responds with the result.
+//!
 //! ```text
 //!  +-----+--------+
 //!  | tag | fields |
@@ -77,10 +79,10 @@ pub struct ForwardedProposal {
     /// The only term in which the leader may append the batch.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// See [`BatchId`](crate::types::BatchId).
+    /// Identifies the follower's process. With `number`, it forms the [`BatchId`](crate::types::BatchId).
     #[prost(fixed64, tag = "2")]
     pub origin: u64,
-    /// See [`BatchId`](crate::types::BatchId).
+    /// The number of the batch, which ascends within the follower's process.
     #[prost(fixed64, tag = "3")]
     pub number: u64,
     /// Any number of commands, encoded as in the body of an entry.
@@ -99,7 +101,7 @@ pub struct ProposalReceipt {
     pub share_bytes: Option<u32>,
 }
 
-/// Additional status of a member, sent along with its [`SeedReport`]. It is a separate protobuf
+/// Additional status of a member, sent along with its [`MemberStatusReport`]. It is a separate protobuf
 /// message because the encoding of the report cannot be extended.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct MemberCondition {
@@ -115,10 +117,10 @@ pub struct MemberCondition {
     /// Set if the member has raised the alarm `CORRUPT`.
     #[prost(bool, tag = "4")]
     pub is_corrupt: bool,
-    /// See [`DiskUse`](super::DiskUse).
+    /// The size of the files of the log and the snapshots.
     #[prost(uint64, tag = "5")]
     pub data_bytes: u64,
-    /// See [`DiskUse`](super::DiskUse).
+    /// The size of the filesystem, or 0 if it reports none.
     #[prost(uint64, tag = "6")]
     pub disk_bytes: u64,
     /// The free space of the disk.
@@ -170,7 +172,7 @@ pub enum PeerMessage {
         /// The position of the batch in the log.
         batch_position: BatchPosition,
     },
-    /// The leader has queued a proposal.
+    /// The leader has queued the batch of a [`PeerMessage::Propose`].
     Received(ProposalReceipt),
     /// The sender asks to be removed from the cluster for good.
     Leave {
@@ -340,7 +342,7 @@ const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
 const MAX_FORWARDED_BYTES: usize = MAX_TXN_BYTES + (4 << 10);
 
 impl PeerMessage {
-    /// Returns whether this message should overtake others.
+    /// Returns whether this message should overtake the others that are queued for its link.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         matches!(self, PeerMessage::Raft(message) if message.is_urgent())
@@ -631,7 +633,7 @@ fn decode_delegate_result(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageE
     let revision = Revision(bytes.try_get_u64_le()?);
     let result = match bytes.try_get_u8()? {
         0 => Ok(CommandEffect::Txn(decode_response(bytes)?)),
-        code => RESULTS.into_iter().find(|row| row.0 == code).ok_or(PeerMessageError::Tag(code))?.1,
+        code => RESULTS.into_iter().find(|(known, _)| *known == code).ok_or(PeerMessageError::Tag(code))?.1,
     };
     Ok(PeerMessage::DelegateResult { id, applied: ApplyOutcome { revision, result } })
 }

@@ -1,4 +1,6 @@
-//! Moves data between the log, the store and snapshots, as far as the memory allows.
+//! Moves data between the log, the store and snapshots: runs the log writer, applies committed entries, takes and loads snapshots, and frees memory and disk space.
+//!
+//! The *backlog* is the queue of committed entries that are not applied yet. Apply works on it with a budget of work per millisecond, so that other tasks can run in between. A *view* is a paginated read of the store at one revision. It *pins* the overwritten values that it has yet to read, so their memory cannot be freed.
 
 use std::io;
 
@@ -74,8 +76,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a write that failed because the disk is full. A server that is still healing cannot
-    /// complete that, and stops.
+    /// Handles a write that failed because the disk is full. A server that is still replacing its corrupt data with a copy from its peers cannot complete that, and stops.
     pub(super) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
         if self.membership.join_state.is_healing()
             && !self.membership.leave_tracker.has_left()
@@ -134,8 +135,7 @@ impl<R> Replica<R> {
     /// Returns whether committed entries may be applied before they are durable on this server
     /// (`disk/unsynced.rs`).
     fn may_apply_ahead(&self) -> bool {
-        // A stopping server that has no requests left stops applying ahead, so that its disk
-        // catches up with the store.
+        // A stopping server may exit only once all applied entries are durable. So when it has no requests left, it applies nothing more ahead of its disk.
         let is_done = self.is_stopping() && self.requests.is_empty();
         !is_done
             && self.persistence.is_healthy()
@@ -213,9 +213,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether apply must wait for the running snapshot because memory is exceeded. The
-    /// snapshot pins overwritten values that it has not read yet, so applying more would need more
-    /// memory.
+    /// Returns whether apply must wait for the running snapshot, because the memory limit is exceeded. Overwritten values stay in memory until the snapshot has read them, so applying more would need more memory.
     fn waits_for_snapshot(&self) -> bool {
         self.persistence.is_snapshotting() && self.memory_pressure() == MemoryPressure::Exceeded
     }
@@ -242,9 +240,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Opens a view of the store as of the last applied entry, and an encoder for its pages. The
-    /// encoder uses the store's format, or `latest` if that is older. Returns `None` if no
-    /// consistent view is possible right now, for example in the middle of an entry.
+    /// Opens a paginated read of the store as of the last applied entry, and an encoder for its pages. The encoder uses the store's format, or `latest` if that is older. Returns `None` if no consistent read is possible right now, for example in the middle of an entry.
     pub fn open_snapshot(
         &mut self,
         reader: ReaderKind,
@@ -275,7 +271,9 @@ impl<R> Replica<R> {
 
     /// Handles the outcome of the leader's comparison of the store hashes.
     pub(super) fn handle_hash_outcome(&mut self, outcome: HashCheckOutcome) {
-        self.applier.adopt_alarm(outcome).for_each(|request| self.read_chunk(request));
+        for request in self.applier.adopt_alarm(outcome) {
+        self.read_chunk(request);
+        }
         self.applier.check_own_hash(outcome, &mut self.output);
     }
 
@@ -284,7 +282,8 @@ impl<R> Replica<R> {
     pub(super) fn check_for_corruption(&mut self, now_ms: u64) {
         self.persistence.scrub_files(&self.config, &mut self.output, now_ms);
         let outcome = self.applier.compare_stores(&self.requests, context!(self), now_ms);
-        if let Some(outcome) = outcome.filter(|_| self.raft.leadership().1 == Some(self.id)) {
+        let (_, leader) = self.raft.leadership();
+        if let Some(outcome) = outcome && leader == Some(self.id) {
             self.handle_hash_outcome(outcome);
         }
     }
@@ -302,7 +301,7 @@ impl<R> Replica<R> {
         match self.persistence.load_chunk(result, load) {
             SnapshotLoadStep::InProgress => {
                 self.fit_history();
-                if !self.is_load_ahead() && !self.applier.is_scanning() {
+                if !self.must_pause_load() && !self.applier.is_scanning() {
                     self.persistence.continue_loading(&mut self.output);
                 }
                 return;
@@ -326,7 +325,7 @@ impl<R> Replica<R> {
     /// Returns whether loading a snapshot from the leader must pause, because the memory is full
     /// and the replaced store is not freed yet. While the new store is still small, loading
     /// continues.
-    fn is_load_ahead(&self) -> bool {
+    fn must_pause_load(&self) -> bool {
         let pressure = self.capacity.pressure(MemoryUsage::of(self.store(), &self.raft));
         self.is_loading() && self.raft.is_installing() && pressure >= MemoryPressure::Full
     }
@@ -365,8 +364,7 @@ impl<R> Replica<R> {
         self.capacity.report_space(log_space, context!(self), now_ms);
         self.check_quota();
 
-        // The leader shortens the history by the memory that snapshots and backups pin on any
-        // member.
+        // Running snapshots and backups keep old values in memory. The peers are told how much, because the leader shortens the history by the largest such amount on any member.
         let pinned_bytes = self.capacity.update_pinned_bytes(self.applier.store(), &self.peers);
         if std::mem::replace(&mut self.peers.own_info.pinned_bytes, pinned_bytes) != pinned_bytes {
             self.announce_peer_info();
@@ -388,6 +386,7 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Decides whether the quota is enforced, if the store is up to date and between two entries.
     fn check_quota(&mut self) {
         // The quota is enforced once the store has been within it. A store that replays its log
         // passes through old, smaller sizes, which must not count.

@@ -1,5 +1,7 @@
 //! Connects gossip to the replica: dispatches incoming datagrams and push-pull exchanges to gossip
 //! or to membership, and executes the effects of gossip.
+//!
+//! A *push-pull* is one request and its reply over a connection. Gossip uses it to exchange its full state. Membership uses the same channel to discover or create a cluster, and for the request of a server that wants to *heal*: to replace its corrupt data with a copy.
 
 use bytes::Bytes;
 
@@ -58,8 +60,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a push-pull request: a peer's full gossip state, a request to heal, or a query for
-    /// bootstrapping. Returns the reply, or `None` to reject the request.
+    /// Handles a request that has arrived over a gossip connection: a peer's full gossip state, the request of a server with corrupt data for a new copy, or a query for discovering or creating a cluster. Returns the reply, or `None` to reject the request.
     pub fn push_pull_request(&mut self, from: String, bytes: &[u8], now_ms: u64) -> Option<Bytes> {
         match PushPullRequest::decode(bytes) {
             PushPullRequest::State(request) => {
@@ -69,13 +70,13 @@ impl<R> Replica<R> {
                 Some(reply.into_bytes())
             }
             PushPullRequest::Heal(request) => {
-                let original = HealSource {
+                let source = HealSource {
                     copy_bytes: self.copy_bytes(),
                     is_corrupt: self.is_corrupt(),
                     have_hashes_agreed: self.applier.has_agreed(now_ms),
                 };
                 let reply = self.with_membership(now_ms, |membership, cx| {
-                    healing::reply(&request, original, &membership.leave_tracker, cx)
+                    healing::reply(&request, source, &membership.leave_tracker, cx)
                 });
                 Some(reply?.to_bytes())
             }
@@ -108,6 +109,7 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Logs an invalid gossip message, or ends the process if the message shows that another process has this server's identity.
     fn reject_gossip(&mut self, from: String, error: PacketError) {
         if let PacketError::Duplicate { at } = error {
             self.output.push(ReplicaAction::DuplicateIdentity { at });

@@ -1,4 +1,6 @@
 //! Dispatches each input and each peer message to the components of the replica that handle it.
+//!
+//! *Peer info* is the message in which a server reports its settings and its state. A peer is *outdated* if its release is too old to form a cluster with this one. A follower passes its clients' writes to the leader with `Propose`, `Forward` or `Delegate` (`message/mod.rs`).
 
 use bytes::Bytes;
 
@@ -90,8 +92,7 @@ impl<R> Replica<R> {
         self.messages_lost(peer);
     }
 
-    /// Decodes and handles a peer's message. An outdated peer's messages are ignored, except for
-    /// its peer info.
+    /// Decodes and handles a peer's message. If the peer's release is too old, only its `PeerInfo` is handled, which can show that it was upgraded.
     fn handle_encoded_message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
         self.detect_pause(now_ms);
         match PeerMessage::decode(body) {
@@ -126,11 +127,11 @@ impl<R> Replica<R> {
                 self.forward_rejected(from, id, failure, now_ms)
             }
             PeerMessage::Placed { id, batch_position } => {
-                let delivered = self.applier.last_enqueued();
+                let committed_index = self.applier.last_enqueued();
                 self.requests.forward_placed(
                     (from, id),
                     batch_position,
-                    delivered,
+                    committed_index,
                     &mut self.output,
                     now_ms,
                 );
@@ -275,9 +276,7 @@ impl<R> Replica<R> {
 
     /// Handles a message that Raft has rejected as impossible.
     ///
-    /// A leader sends a follower only commit indexes that the follower has acknowledged. A commit
-    /// index beyond the log therefore shows that entries were lost to corruption. Recovery cannot
-    /// detect that beyond the end mark, where it looks like a torn write.
+    /// A leader sends a follower only commit indexes that the follower has acknowledged. A commit index beyond the log therefore shows that entries were lost to corruption. Recovery at startup detects such a loss only up to the end mark, the file that records how far the log reaches. Beyond it, the loss looks like a torn write.
     fn handle_impossible_message(&mut self, from: NodeId, error: ImpossibleMessage, now_ms: u64) {
         let members = &self.raft.configuration().members;
         let is_member = members.is_empty() || members.contains_key(&from);
@@ -301,6 +300,7 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Tells Raft and the pending requests that messages to or from `peer` may have been lost.
     fn messages_lost(&mut self, peer: NodeId) {
         self.raft.on_link_broken(peer);
         self.requests.messages_lost(peer, &self.leadership, &mut self.output);

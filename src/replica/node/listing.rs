@@ -5,6 +5,8 @@
 //! the real cluster. `lifecycle/membership/dial_policy.rs` decides which servers may be copies. The
 //! members themselves are always listed, because an operator must be able to see a lost member, and
 //! needs its id to remove it.
+//!
+//! On a possible copy, an address is *confirmed* once it is known to lead to this server, or to a peer that this server is in contact with.
 
 use super::Replica;
 use crate::replica::status::ServerView;
@@ -31,20 +33,20 @@ impl<R> Replica<R> {
 
         // While this server or the leader has an unconfirmed new address, use the addresses from
         // gossip. Those in the log are either dead, or lead from a copied cluster to the original.
-        let witnesses = self.leadership.leader.into_iter().chain([self.id]);
-        let mut witnesses = witnesses.filter_map(|id| self.gossip.member(id));
+        let leader_and_self = self.leadership.leader.into_iter().chain([self.id]);
+        let mut leader_and_self = leader_and_self.filter_map(|id| self.gossip.member(id));
         let is_moving = self.may_be_copy()
-            || witnesses
+            || leader_and_self
                 .any(|member| self.config.settings.membership.is_moving(member, configuration));
-        let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving || *id == self.id);
+        let gossip_record = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving || *id == self.id);
 
         let view = |(id, member): (&NodeId, &ClusterMember)| ServerView {
             id: *id,
             name: member.name.clone(),
-            peer_addr: current(id)
+            peer_addr: gossip_record(id)
                 .map_or(&member.peer_addr, |gossiped| &gossiped.peer_addr)
                 .clone(),
-            rpc_addr: current(id).map_or(&member.rpc_addr, |gossiped| &gossiped.rpc_addr).clone(),
+            rpc_addr: gossip_record(id).map_or(&member.rpc_addr, |gossiped| &gossiped.rpc_addr).clone(),
             is_leader: self.leadership.leader == Some(*id),
             is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
             is_non_voter: self.is_non_voter(*id),

@@ -1,6 +1,8 @@
 //! The replica's membership API for the service: leadership transfers, shutdown, removals, forced
 //! recovery and etcd's member calls. Each call runs [`ClusterMembership`] with access to the rest
 //! of the replica.
+//!
+//! A *forced recovery* creates a new cluster from one member's data after the majority was lost. The members of the replaced cluster are then *fenced*: they stop serving. A *restored* server has data from a backup, and no cluster yet. *Peer info* is the message in which a server reports its settings and its state to its peers.
 
 use std::collections::BTreeMap;
 
@@ -115,15 +117,13 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether this restored server has timed out waiting for a majority, where the
-    /// expected members come only from its settings and not from the restore.
+    /// Returns whether this server was restored from a backup without a member list, and has timed out waiting for a majority of the servers that its settings expect.
     pub(crate) fn is_restored_without_majority(&self) -> bool {
         self.membership.join_state.lacks_restore_quorum()
             && self.config.start.restored.as_ref().is_some_and(|copy| copy.listed == 0)
     }
 
-    /// Returns the response that fences a dialing member of another cluster, if this cluster has
-    /// replaced that one.
+    /// Returns the response that makes a dialing member of another cluster stop serving, if a forced recovery has replaced that cluster with this one.
     #[must_use]
     pub fn predecessor_for(&self, dial: &ForeignDial) -> Option<PredecessorLog> {
         predecessor_for(dial, &self.raft.configuration().member_list)
@@ -175,7 +175,7 @@ impl<R> Replica<R> {
         self.with_membership(now_ms, |membership, cx| membership.request_transfer(to, cx))
     }
 
-    /// Returns whether `to` leads or, if it is `None`, any member but `from`.
+    /// Returns whether a transfer of leadership away from `from` is complete: `to` leads or, if `to` is `None`, any other member does.
     #[must_use]
     pub fn is_transferred(&self, from: NodeId, to: Option<NodeId>) -> bool {
         self.leadership.leader.is_some_and(|leader| to.map_or(leader != from, |to| leader == to))
@@ -209,7 +209,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Sends this server's current peer info to all connected peers.
+    /// Sends this server's current settings and state (its `PeerInfo`) to all connected peers.
     pub(crate) fn announce_peer_info(&mut self) {
         self.with_membership(self.latency.now_ms(), |membership, cx| {
             membership.dial_policy.announce_peer_info(cx)
@@ -223,9 +223,7 @@ impl<R> Replica<R> {
         self.with_membership(now_ms, |membership, cx| membership.leave_tracker.stop(cx));
     }
 
-    /// Returns whether a graceful shutdown is complete: all requests have their responses, all
-    /// applied entries are durable, the log's end mark is written, and this server no longer leads
-    /// unless it is the only voter.
+    /// Returns whether a graceful shutdown is complete: all requests have their responses, all applied entries are durable, the file that records the end of the log is up to date, and this server no longer leads unless it is the only voter.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let alone = self.raft.configuration().voters.len() <= 1;

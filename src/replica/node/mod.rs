@@ -1,5 +1,9 @@
 //! Defines [`Replica`], which owns the components of a server and runs them in order. This module
 //! and its submodules have the logic that spans several components.
+//!
+//! The driver passes inputs to the replica, calls [`Replica::tick`] when a timer is due, and then calls [`Replica::advance`]. It takes the results from [`Replica::poll`] and [`Replica::poll_response`].
+//!
+//! *Housekeeping* is the periodic work of all components other than Raft and gossip. To *trim* the store is to free the memory of compacted history, in small steps. A *restored* server has data from a backup, and runs no Raft until it has a cluster.
 
 /// Builds the [`ReplicaContext`](super::context::ReplicaContext) of a replica. A macro borrows only
 /// the fields that it uses, so the caller can borrow a component at the same time.
@@ -110,6 +114,7 @@ impl<R> Replica<R> {
         replica.start()
     }
 
+    /// Begins the recovery of the store: loads the snapshot, if there is one, and prepares the replay of the log.
     fn start(mut self) -> Replica<R> {
         self.applier.begin_replay(&self.raft, &self.config);
         if self.applier.applied().index > Index(0) {
@@ -133,8 +138,7 @@ impl<R> Replica<R> {
     /// Returns the time of the next housekeeping.
     fn housekeeping_ms(&self) -> u64 {
         let Some((at_ms, applied)) = self.last_housekeeping else { return 0 };
-        // Housekeeping hashes restored data in small steps, so it runs every millisecond until that
-        // is done.
+        // A server that was restored from a backup hashes its data, one small step per housekeeping. So housekeeping runs every millisecond until that is done.
         if self.membership.join_state.is_hashing() {
             return at_ms + 1;
         }
@@ -184,8 +188,7 @@ impl<R> Replica<R> {
         self.announce_wants_leadership();
         self.announce_rejected_joiners();
 
-        // Membership has just updated the links, so a peer that has no link and is unknown to
-        // gossip can be forgotten.
+        // Membership has just updated the set of peers to dial, so a peer that is not in that set and is unknown to gossip can be forgotten.
         self.peers.forget_unknown_peers(|id| self.gossip.member(id).is_some());
         self.peers.forget_outdated(now_ms);
         let configuration = self.raft.configuration();
@@ -228,14 +231,14 @@ impl<R> Replica<R> {
     /// link becomes slow or recovers.
     fn adjust_timing(&mut self, now_ms: u64) {
         // Elections never wait for a non-voter, so their timeout ignores its round trip. The
-        // timeouts of probes and links include it.
-        let longest = self.gossip.round_trips().filter(|(_, id)| !self.is_non_voter(*id)).max();
-        let farthest = self.gossip.round_trips().max();
-        self.raft.timing_mut().set_round_trip(longest.map_or(0, |(took_ms, _)| took_ms));
-        self.raft.timing_mut().set_any_peer_round_trip(farthest.map_or(0, |(took_ms, _)| took_ms));
+        // timeouts of gossip probes and links include it.
+        let slowest_without_non_voters = self.gossip.round_trips().filter(|(_, id)| !self.is_non_voter(*id)).max();
+        let slowest_of_all = self.gossip.round_trips().max();
+        self.raft.timing_mut().set_round_trip(slowest_without_non_voters.map_or(0, |(took_ms, _)| took_ms));
+        self.raft.timing_mut().set_any_peer_round_trip(slowest_of_all.map_or(0, |(took_ms, _)| took_ms));
 
         self.gossip.set_timing(self.raft.timing());
-        if let Some((took_ms, peer)) = longest {
+        if let Some((took_ms, peer)) = slowest_without_non_voters {
             self.latency.record_link_latency(took_ms, peer, now_ms);
         }
         self.latency.report(&mut self.output, now_ms);
@@ -249,14 +252,12 @@ impl<R> Replica<R> {
             self.applier.trim(now_ms);
         }
 
-        // Apply first, because Raft returns more committed entries only while the backlog has
-        // space.
+        // Apply first, because Raft returns more committed entries only while the queue of unapplied entries has space.
         self.apply_backlog(now_ms);
         self.start_snapshot_if_due(now_ms);
         self.drain_gossip(now_ms);
 
-        // Process the results of the former leader's read rounds before handling a leader change.
-        // Otherwise they would count as proof that this server has caught up with the new leader.
+        // Process the results of ReadIndex requests to the former leader before handling a leader change. Otherwise they would count as proof that this server has caught up with the new leader.
         self.process_readies(now_ms);
         self.update_leadership(now_ms);
         self.requests.update_format(self.store().format());
@@ -268,8 +269,8 @@ impl<R> Replica<R> {
             self.applier.end_replay(context!(self));
         }
         if !self.applier.is_replaying() {
-            let delivered = self.applier.last_enqueued();
-            self.requests.start_writes(delivered, context!(self), now_ms);
+            let committed_index = self.applier.last_enqueued();
+            self.requests.start_writes(committed_index, context!(self), now_ms);
             self.requests.start_reads(&self.leadership, &mut self.raft, now_ms);
         }
         self.requests.report_lazy_commit(self.applier.store(), context!(self), now_ms);
@@ -292,12 +293,12 @@ impl<R> Replica<R> {
             .trim_at_ms(|| self.is_memory_low() || self.storage().log_space() < LogSpace::Enough)
     }
 
-    /// Returns the next action to execute.
+    /// Returns the next action to execute. Skips the messages that a peer with too old a release must not get.
     pub fn poll(&mut self) -> Option<ReplicaAction> {
         std::iter::from_fn(|| self.output.next_action()).find(|action| self.peers.allows(action))
     }
 
-    /// Returns the next response to client requests. A fenced server returns none.
+    /// Returns the next response to client requests. Returns none once this server is fenced, because a forced recovery has replaced its cluster.
     pub fn poll_response(&mut self) -> Option<ReplicaResponse<R>> {
         self.output.next_response().filter(|_| !self.membership.fencing.is_fenced())
     }

@@ -1,9 +1,11 @@
 //! Pauses puts across the cluster while a snapshot must first free memory or disk space.
 //!
 //! ```text
-//!   follower ── PeerInfo: pauses puts ──> leader: rejects puts if no majority accepts them
-//!            <── PeerInfo: pauses puts ──         so that the followers hold back their clients' puts
+//!   follower ── "I pause puts" ──> leader: rejects puts if no majority accepts them
+//!   follower <── "I pause puts" ── leader, so that the followers hold back their clients' puts
 //! ```
+//!
+//! A server announces its pause in its `PeerInfo`, the message that reports its state to its peers.
 //!
 //! An entry that no majority stores would block the deletes and lease renewals behind it. So a
 //! follower that pauses puts still accepts those that were already in flight. If more arrive, the
@@ -23,9 +25,9 @@ const GRACE_DIVISOR: usize = 4;
 /// Tracks the appends that this follower has received since it began to pause puts.
 #[derive(Debug, Default)]
 pub(super) struct PutBackpressure {
-    /// The size of the entries with puts that it has still accepted.
+    /// The size of the entries with puts that this follower has accepted since it asked for the pause.
     accepted_bytes: usize,
-    /// The term in which it last dropped an append.
+    /// The term in which this follower last dropped an append for lack of space.
     dropped_in: Option<Term>,
 }
 
@@ -79,8 +81,7 @@ impl<R> Replica<R> {
             return false;
         }
 
-        // An append that follows a dropped one goes to Raft, which rejects it, so that the leader
-        // starts probing. The empty probes are then dropped until there is space.
+        // An append that follows a dropped one leaves a gap in the log. It goes to Raft, which rejects it, so that the leader sends only empty appends as probes. Those probes are then dropped until there is space, because a response would make the leader resend the entries.
         let last = self.raft.summary().last;
         if prev.index > last.index {
             return false;

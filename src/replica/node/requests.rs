@@ -1,5 +1,7 @@
 //! Admits or rejects requests: those of this server's clients, and the writes that followers
 //! forward.
+//!
+//! A write first passes *admission*, which may make it wait in the service's queue, and is then *requested*: queued for the log, or refused. A refused request either *fails*, or is *rejected* so that its client tries another member. A follower whose log is full *delegates* a delete: the leader executes it and returns the result.
 
 use bytes::Bytes;
 
@@ -35,7 +37,7 @@ impl<R> Replica<R> {
             self.call_rejection().is_some() || self.write_rejection(|| needed, now_ms).is_some()
         };
         let mut conditions = self.conditions(kind, now_ms);
-        conditions.lacks_memory |= self.capacity.nears_quota(self.store(), self.pending_bytes());
+        conditions.lacks_memory |= self.capacity.must_await_pending_writes(self.store(), self.pending_bytes());
 
         match self.requests.flow().admit(kind, admitted_bytes, &conditions) {
             Err(_) if is_rejected() => Ok(()),
@@ -49,6 +51,7 @@ impl<R> Replica<R> {
         self.requests.flow().share_bytes(&self.conditions(kind, now_ms))
     }
 
+    /// Collects the state on which flow control decides whether a write of this kind must wait.
     fn conditions(&self, kind: WriteKind, now_ms: u64) -> AdmissionConditions {
         let class =
             if kind == WriteKind::Renewal { BatchClass::Renewals } else { BatchClass::Writes };
@@ -77,7 +80,7 @@ impl<R> Replica<R> {
         let over_quota = || {
             let store = self.store();
             let is_rejected =
-                self.capacity.lacks_quota(store, now_ms) && grows_store(store, &command);
+                self.capacity.rejects_growing_writes(store, now_ms) && grows_store(store, &command);
             is_rejected.then_some(RequestFailure::MemoryFull)
         };
 
@@ -123,7 +126,7 @@ impl<R> Replica<R> {
         self.storage().log_space() >= LogSpace::DeletesOnly
             && self.call_rejection().is_none()
             && self.write_rejection(|| LogSpace::Low, now_ms).is_none()
-            && !self.capacity.lacks_quota(self.store(), now_ms)
+            && !self.capacity.rejects_growing_writes(self.store(), now_ms)
     }
 
     /// Handles a client's linearizable read.
@@ -145,8 +148,7 @@ impl<R> Replica<R> {
         self.requests.note_stale_read(now_ms);
     }
 
-    /// Returns the leader if this command is to be delegated to it, because this server's log has
-    /// no space even for deletes.
+    /// Returns the leader if it should execute this command and send back the result, because this server's log has no space even for deletes.
     fn delegate_for(&self, command: &Command) -> Option<NodeId> {
         if self.storage().log_space() >= LogSpace::DeletesOnly || self.is_stopping() {
             return None;
@@ -203,7 +205,7 @@ impl<R> Replica<R> {
             None => {}
         }
 
-        if self.exceeds_quota(self.pending_bytes()) && batch_grows_store(self.store(), commands) {
+        if self.would_exceed_quota(self.pending_bytes()) && batch_grows_store(self.store(), commands) {
             return Some(RequestFailure::MemoryFull);
         }
 
@@ -226,7 +228,7 @@ impl<R> Replica<R> {
         })
     }
 
-    /// Queues a batch of writes that a follower forwarded, or rejects it.
+    /// Queues a batch of writes that a follower forwarded, or rejects it. `id` is the follower's number for the batch. `origin` identifies the follower's process, and is `None` if the batch came as `Forward` instead of `Propose`.
     pub(super) fn forward_received(
         &mut self,
         from: NodeId,
@@ -247,7 +249,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Queues a command that a follower delegates, or rejects it.
+    /// Queues a command that a follower with a full log asks this leader to execute, or rejects it.
     pub(super) fn delegate_received(&mut self, from: NodeId, id: u64, command: Bytes, now_ms: u64) {
         let failure = self.batch_rejection(BatchClass::Writes, &command, now_ms);
         self.requests.write_delegated((from, id), command, failure, &mut self.output, now_ms);
@@ -268,7 +270,7 @@ impl<R> Replica<R> {
             let has_growth = batch_grows_store(self.store(), &batch.commands());
             self.capacity.leader_rejected(has_growth, now_ms + REJECTED_PAUSE_MS);
         } else if failure == RequestFailure::DiskFull {
-            // The leader's log has less space than the batch needs. Record the next lower level.
+            // The leader's log has less space than the batch needs. Record the next lower level as the leader's free space, so that this follower rejects such writes itself.
             let log_space = match needed_space_of_batch(self.store(), &batch.commands()) {
                 LogSpace::ReserveOnly => {
                     return self.requests.fail(batch.into_waiters(), failure, &mut self.output);

@@ -19,6 +19,8 @@
 //!
 //! A member that has caught up and then loses its leader goes on answering stale reads and
 //! `Status`.
+//!
+//! A server is *admitted* once it is in its cluster's configuration. A *restored* server has data from a backup, and no cluster yet. A follower is *stalled* if committed entries do not reach it, and its writes are *undelivered* if they do not reach the leader (`requests/serving.rs`).
 
 use std::cmp::Reverse;
 
@@ -92,9 +94,7 @@ impl<R> Replica<R> {
             )
     }
 
-    /// Returns whether readiness probes pass. A restored server that has timed out waiting for a
-    /// majority passes them although it does not serve. An operator waits for its readiness before
-    /// starting the other members, so the two would otherwise wait for each other.
+    /// Returns whether readiness probes pass. A server that was restored from a backup, and has timed out waiting for a majority, passes them although it does not serve. An operator waits for its readiness before starting the other members, so the two would otherwise wait for each other.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.not_ready_reason().is_none_or(|reason| {
@@ -115,7 +115,11 @@ impl<R> Replica<R> {
             || self.is_restored()
             || !self.is_admitted();
 
-        has_outage.then(|| self.not_ready_reason())?.filter(|reason| match reason {
+        if !has_outage {
+        return None;
+        }
+
+        self.not_ready_reason().filter(|reason| match reason {
             NotReadyReason::NotAdmitted => !self.requests.awaits_first_entry(),
             NotReadyReason::Stalled | NotReadyReason::Undelivered | NotReadyReason::Restored => {
                 true
@@ -153,9 +157,7 @@ impl<R> Replica<R> {
         self.requests.majority_missing_since_ms()
     }
 
-    /// Returns whether this server has no leader, and rejects members whose release is too old.
-    /// Those may still have a leader, so following the advice for a lost majority would create a
-    /// second cluster.
+    /// Returns whether this server has no leader, and rejects members whose release is too old. Those members may still have a leader. The operator must then not be advised to force a recovery, which would create a second cluster.
     fn is_cut_off_by_release(&self) -> bool {
         self.leadership.leader.is_none() && !self.outdated_servers().is_empty()
     }
@@ -185,10 +187,9 @@ impl<R> Replica<R> {
             |id| self.gossip.member(id).is_some_and(|member| member.state == GossipState::Dead);
         let had_majority = !self.requests.lacks_majority();
         self.requests.update_outage_state(is_dead, context!(self), now_ms);
-        if had_majority && self.requests.lacks_majority() {
-            self.advice_note()
-                .into_iter()
-                .for_each(|note| self.event(ReplicaEvent::AdviceNote(note)));
+        let has_lost_majority = had_majority && self.requests.lacks_majority();
+        if has_lost_majority && let Some(note) = self.advice_note() {
+            self.event(ReplicaEvent::AdviceNote(note));
         }
 
         let reason = self.call_rejection();

@@ -1,9 +1,9 @@
 //! The replica's accessors for the service and the driver: its status, its store, its memory use,
 //! and the reports of the other members.
 //!
-//! The status never exposes a store that is being recovered. The commit index is not on disk, so
-//! the store of a restarted member may be behind what clients have seen. The member therefore
-//! reports a revision only once it has caught up with a leader.
+//! The status never exposes a store that is being recovered. The commit index is not on disk, so the store of a restarted member may be behind what clients have seen. The member therefore reports a revision only once it has *caught up*: it has asked a leader for the commit index, and applied the log up to there.
+//!
+//! Members exchange three kinds of data, so that any one can show the whole cluster: a *report* (role, alarms, memory and traffic), a *condition* (more status, sent with each report) and a *usage report* (statistics of the clients' calls, for `mokv top`).
 
 use bytes::Bytes;
 
@@ -22,8 +22,7 @@ use crate::store::{Store, StoreReadHandle, Version};
 use crate::types::{AdaptiveTiming, Lease, NodeId, QuotaState, StoreFormat};
 use crate::{gossip, raft};
 
-/// Unapplied writes up to this size are too small to change the estimated cost of a transaction by
-/// much.
+/// Unapplied writes up to this size add so few keys that the cost of a new transaction can still be estimated from the current store.
 const FEW_PENDING_BYTES: usize = 16 << 10;
 
 impl<R> Replica<R> {
@@ -79,7 +78,7 @@ impl<R> Replica<R> {
         self.applier.store()
     }
 
-    /// Returns a handle for reading ranges and views of the store.
+    /// Returns a handle for reading the store: ranges of keys, and paginated reads at one revision.
     pub fn reader(&mut self) -> StoreReadHandle<'_> {
         self.applier.store_mut().into()
     }
@@ -118,10 +117,7 @@ impl<R> Replica<R> {
         self.requests.is_caught_up_with_leader(&self.leadership)
     }
 
-    /// Returns whether this replica has caught up with a leader since it started, and is not
-    /// replacing its store with a snapshot. Otherwise the store may lack entries of its own log,
-    /// and cannot serve even a stale read. Restored data has no log, so it counts as caught up once
-    /// its wait for a majority has timed out.
+    /// Returns whether this replica has caught up with any leader since it started, and is not replacing its store with a snapshot. Otherwise the store may lack entries of its own log, and cannot serve even a stale read. Data that was restored from a backup has no log, so it counts as caught up once the server's wait for a majority has timed out.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
         self.requests.has_caught_up(&self.raft) && self.store().has_sorted_index()
@@ -146,8 +142,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether the store is being loaded from a snapshot. At startup, only
-    /// [`FileRead`](crate::replica::ReplicaInput::FileRead) may be passed until that is done.
+    /// Returns whether the store is being loaded from a snapshot. At startup, the driver may pass no input but [`FileRead`](crate::replica::ReplicaInput::FileRead) until that is done.
     #[must_use]
     pub fn is_loading(&self) -> bool {
         self.persistence.is_loading()
@@ -171,22 +166,21 @@ impl<R> Replica<R> {
         self.latency.slow_components()
     }
 
-    /// Returns a positive id for a new lease or claim. Each process counts up from a random number.
+    /// Returns a positive id for a new lease, or for the claim that a `Lock` or `Campaign` call logs on its key. Each process counts up from a random number.
     pub fn generate_id(&mut self) -> i64 {
         self.applier.generate_id(self.config.raft.seed)
     }
 
-    /// Returns the time until a lease of the store expires, which is less than its TTL.
+    /// Returns the time until a lease of the store expires, in ms. The result is always less than the lease's TTL.
     #[must_use]
     pub fn lease_left_ms(&self, lease: Lease) -> u64 {
         self.applier.lease_left_ms(lease)
     }
 }
 
-/// The format of the store.
+/// The data format of the store, and the links and releases of the other servers.
 impl<R> Replica<R> {
-    /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it
-    /// waits for the result.
+    /// Takes the next step to finalize a rolling upgrade, which raises the store to the latest format. The caller repeats the call for as long as it waits for the result.
     pub fn finalize_upgrade(&mut self, now_ms: u64) -> FinalizeStatus {
         self.applier.finalize_upgrade(&mut self.requests, context!(self), now_ms)
     }
@@ -273,8 +267,7 @@ impl<R> Replica<R> {
         self.capacity.lacks_memory(self.store(), self.memory_usage(), self.pending_bytes(), now_ms)
     }
 
-    /// Returns the size of the writes that are admitted but not applied, plus a fraction of the
-    /// existing values that they may copy.
+    /// Returns the size with which the writes that are admitted but not applied count against the memory limit and the quota. That is their own size, plus a fraction of the existing values that they may copy (puts with `ignore_value`).
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let copied_bytes = self.requests.copied_bytes() + self.applier.copied_bytes();
@@ -284,34 +277,35 @@ impl<R> Replica<R> {
         )
     }
 
-    /// Returns whether a write waits to be proposed or forwarded.
+    /// Returns whether any write, including a lease renewal, waits to be proposed or forwarded to the leader.
     #[must_use]
     pub fn has_queued_writes(&self) -> bool {
-        self.requests.queued_bytes(BatchClass::Writes)
-            + self.requests.queued_bytes(BatchClass::Renewals)
-            > 0
+        let write_bytes = self.requests.queued_bytes(BatchClass::Writes);
+        let renewal_bytes = self.requests.queued_bytes(BatchClass::Renewals);
+        write_bytes + renewal_bytes > 0
     }
 
-    /// Returns whether so many writes are unapplied that a new transaction may find much more data
-    /// at apply than the store has now.
+    /// Returns whether many writes are not applied yet.
+    ///
+    /// The service estimates the cost of a new transaction from the current store. These writes are applied first, and may add many keys to the ranges that the transaction visits. The estimate may then be far too low, so the caller reserves a larger part of its key budget for such a transaction.
     #[must_use]
     pub fn is_store_behind(&self) -> bool {
         self.applier.is_full() || self.pending_bytes() > FEW_PENDING_BYTES
     }
 
-    /// Returns whether committed entries wait for the store.
+    /// Returns whether committed entries are waiting to be applied to the store.
     #[must_use]
     pub fn is_applying(&self) -> bool {
         self.applier.has_backlog()
     }
 
-    /// Returns whether the memory is near its limit.
+    /// Returns whether over 7/8 of the memory limit is in use.
     #[must_use]
     pub fn is_memory_low(&self) -> bool {
         self.memory_pressure() >= MemoryPressure::NearLimit
     }
 
-    /// Returns whether the memory is at its limit.
+    /// Returns whether the used memory exceeds its limit, so that puts must wait.
     #[must_use]
     pub fn is_memory_full(&self) -> bool {
         self.memory_pressure() >= MemoryPressure::Full
@@ -343,16 +337,16 @@ impl<R> Replica<R> {
         self.config.quota_bytes().unwrap_or(usize::MAX).min(self.config.max_memory_bytes)
     }
 
-    /// Returns whether `quota-bytes` is enforced, waived, or not decided yet.
+    /// Returns whether `quota-bytes` is enforced, is waived until the store has been within it once, or is not decided yet.
     #[must_use]
     pub fn quota_state(&self) -> QuotaState {
         self.capacity.quota_state()
     }
 
-    /// Returns whether the store is above an enforced quota, once it has grown by `added_bytes`.
+    /// Returns whether the store would be above an enforced quota if it grew by `added_bytes`.
     #[must_use]
-    pub fn exceeds_quota(&self, added_bytes: usize) -> bool {
-        self.capacity.exceeds_quota(self.store(), added_bytes)
+    pub fn would_exceed_quota(&self, added_bytes: usize) -> bool {
+        self.capacity.would_exceed_quota(self.store(), added_bytes)
     }
 
     /// Returns the reasons why this member rejects puts.
@@ -373,19 +367,18 @@ impl<R> Replica<R> {
         self.peers.request_progress(self.leadership.leader, &mut self.output, now_ms)
     }
 
-    /// Asks the other members for their reports, unless that was just done.
+    /// Asks the other members for their status reports, unless that was just done.
     pub fn request_reports(&mut self, now_ms: u64) {
         self.peers.request_reports(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all connected members have sent a report that is fresh as of the request at
-    /// `requested_ms`.
+    /// Returns whether each connected member has sent a status report since, or shortly before, the client's request at `requested_ms`.
     #[must_use]
     pub fn has_reports(&self, requested_ms: u64) -> bool {
         self.peers.has_reports(self.raft.configuration(), requested_ms)
     }
 
-    /// Returns the report of a member, or `None` if it has not responded recently.
+    /// Returns the status report of a member, or `None` if it has not responded recently.
     #[must_use]
     pub fn report_of(&self, id: NodeId, now_ms: u64) -> Option<MemberStatusReport> {
         if id == self.id { Some(self.report()) } else { self.peers.report_of(id, now_ms) }
@@ -429,14 +422,13 @@ impl<R> Replica<R> {
         self.peers.request_usage(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all connected members have sent a usage report that is fresh as of the
-    /// request at `requested_ms`.
+    /// Returns whether each connected member has sent the statistics of its clients' calls since, or shortly before, the client's request at `requested_ms`.
     #[must_use]
     pub fn has_usages(&self, requested_ms: u64) -> bool {
         self.peers.has_usages(self.raft.configuration(), requested_ms)
     }
 
-    /// Returns the latest usage report of a member, or `None` if it has not responded recently.
+    /// Returns the latest statistics of a member's client calls, in encoded form, or `None` if it has not responded recently.
     #[must_use]
     pub fn usage_of(&self, id: NodeId, now_ms: u64) -> Option<Bytes> {
         self.peers.usage_of(id, now_ms)
@@ -448,11 +440,12 @@ impl<R> Replica<R> {
         self.peers.is_usage_wanted(now_ms)
     }
 
-    /// Sets the usage report that this server sends to members that request it.
+    /// Sets the encoded statistics of its clients' calls that this server sends to members that request it.
     pub fn set_usage(&mut self, report: Bytes) {
         self.peers.set_usage(report);
     }
 
+    /// Sends this server's condition and its status report to the member `from`, which has asked for them.
     pub(super) fn send_report(&mut self, from: NodeId, now_ms: u64) {
         let condition =
             Box::new(self.peers.add_clock_times(self.condition_of(self.id), from, now_ms));

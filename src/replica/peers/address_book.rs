@@ -11,7 +11,7 @@ use crate::replica::config::MAX_MEMBERS;
 use crate::replica::output::ReplicaOutput;
 use crate::types::{MAX_URLS, host_and_port};
 
-/// The pause between two lookups.
+/// The pause between two DNS lookups.
 const INTERVAL_MS: u64 = 1_000;
 /// The time for which a name is kept resolved after it was requested. A joining server repeats its
 /// requests more often than this.
@@ -70,7 +70,7 @@ impl AddressBook {
                 .any(|socket| self.sockets(other).any(|candidate| candidate == socket))
     }
 
-    /// Returns whether an address has a name that was not looked up yet.
+    /// Returns whether an address has a host name that was not looked up in DNS yet.
     pub(crate) fn is_pending(&self, addr: &str) -> bool {
         is_name(addr) && !self.resolved_addrs.contains_key(addr)
     }
@@ -80,11 +80,9 @@ impl AddressBook {
         self.resolved_addrs.get(addr).is_some_and(Vec::is_empty)
     }
 
-    /// Returns whether `seed` might lead to the member address `addr`, because the ports match and
-    /// a lookup is pending or has failed.
+    /// Returns whether `seed`, an address that a server was configured to join through, might lead to the member address `addr`. That is the case if the ports match, and a DNS lookup is pending or has failed.
     ///
-    /// If the seed is a name, a failed lookup of the member's name does not count. A member's DNS
-    /// name may disappear when it goes down, which is no evidence that it is that seed.
+    /// If the seed is a host name, a failed lookup of the member's name does not count. A member's DNS name may disappear when it goes down, which is no evidence that it is that seed.
     pub(crate) fn may_lead_to(&self, seed: &str, addr: &str) -> bool {
         let has_failed = self.is_unresolved(if is_name(seed) { seed } else { addr });
         let is_unknown = has_failed || self.is_pending(seed) || self.is_pending(addr);
@@ -93,11 +91,13 @@ impl AddressBook {
         is_unknown && port(seed) == port(addr)
     }
 
+    /// Returns the socket addresses that `addr` resolved to, or `addr` itself if it is an IP address with a port.
     fn sockets(&self, addr: &str) -> impl Iterator<Item = SocketAddr> {
         self.resolved_addrs.get(addr).into_iter().flatten().copied().chain(addr.parse())
     }
 }
 
+/// Returns whether `addr` is `host:port` with a host name instead of an IP address.
 fn is_name(addr: &str) -> bool {
     host_and_port(addr).is_some() && addr.parse::<SocketAddr>().is_err()
 }

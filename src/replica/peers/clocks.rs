@@ -1,10 +1,7 @@
 //! Detects skew between the wall clocks of the members, because authentication tokens expire by
 //! those clocks.
 //!
-//! Each [`MemberCondition`] carries the time at which it was sent. If that time is in the
-//! receiver's future, the sender's clock is ahead by at least the difference. The receiver sends
-//! this result back in its own messages. A delay can only lower the result, so a slow link or a
-//! pause never looks like skew.
+//! Each [`MemberCondition`], a status message between members, carries the time at which it was sent. If that time is in the receiver's future, the sender's clock is ahead by at least the difference. The receiver sends this result back in its own messages, from which the sender learns that the receiver's clock is behind. A delay can only lower the result, so a slow link or a pause never looks like skew.
 
 use super::{PeerRecord, PeerTable};
 use crate::replica::action::ReplicaEvent;
@@ -19,7 +16,11 @@ impl PeerRecord {
     /// Returns a lower bound on how far the peer's clock is ahead of this server's; negative if it
     /// is behind.
     fn skew_ms(&self) -> Option<i64> {
-        let (ahead_ms, behind_ms) = self.clock.filter(|_| self.is_connected())?;
+        if !self.is_connected() {
+        return None;
+        }
+
+        let (ahead_ms, behind_ms) = self.clock?;
         let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
         Some(if ahead_ms > 0 { signed(ahead_ms) } else { -signed(behind_ms) })
     }
@@ -48,6 +49,7 @@ impl PeerTable {
         }
     }
 
+    /// Records the lower bounds on the clock skew of the peer `from` that its `condition` implies.
     pub(super) fn compare_clocks(
         &mut self,
         from: NodeId,
@@ -56,7 +58,9 @@ impl PeerTable {
     ) {
         self.record(from).clock =
             condition.unix_ms.zip(self.epoch_ms).map(|(unix_ms, epoch_ms)| {
-                (unix_ms.saturating_sub(epoch_ms + now_ms), condition.receiver_ahead_ms)
+                let ahead_ms = unix_ms.saturating_sub(epoch_ms + now_ms);
+                let behind_ms = condition.receiver_ahead_ms;
+                (ahead_ms, behind_ms)
             });
     }
 

@@ -1,16 +1,13 @@
-//! Keeps one record for each other server: the state of its link, and what it has reported about
-//! itself.
+//! Keeps one record for each other server: the state of its link, and what it has reported about itself.
+//!
+//! The *link* to a peer is the connection that this server dials; the peer connects to this server separately. *Peer info* is the message in which a server reports its settings and its state.
 //!
 //! A peer reports its latest data format once, when it connects. That may be before gossip has
 //! discovered the peer, and the connection may outlast the peer's entry in gossip. So the record of
 //! an *unknown peer*, which this server does not dial and gossip does not list, is dropped only
 //! when there are too many.
 //!
-//! A release forms a cluster only with the one before it. A peer is *outdated* once it has reported
-//! an older format or release generation. It then counts as disconnected, and only peer info
-//! messages are exchanged with it, so it gets no entry and no vote. An upgraded process keeps its
-//! node id, and its first peer info ends the rejection. A peer that has sent no peer info is not
-//! considered outdated for that.
+//! A release forms a cluster only with the one before it. A peer is *outdated* once it has reported an older format or release generation. It then counts as disconnected, and only peer info is exchanged with it, so it gets no entry and no vote. An upgraded process keeps its node id, and its first peer info ends the rejection. Missing peer info alone does not make a peer outdated.
 
 mod address_book;
 mod clocks;
@@ -44,8 +41,7 @@ const MAX_UNKNOWN_PEERS: usize = MAX_MEMBERS;
 /// The time within which a peer that has moved to a new address sends its peer info after it
 /// connects.
 const PEER_INFO_WAIT_MS: u64 = 1_500;
-/// The time after which an outdated peer without a link counts as stopped. A running one dials more
-/// often.
+/// The time after which a peer with too old a release counts as stopped, if its link is down and it has not connected again. A running peer dials more often than this.
 const OUTDATED_MS: u64 = 30_000;
 
 /// The state of the link to one peer, and what the peer has reported about itself.
@@ -100,7 +96,7 @@ impl PeerRecord {
 #[derive(Debug)]
 pub(crate) struct PeerTable {
     local: NodeId,
-    /// The peer info that this server sends to its peers.
+    /// The settings and the state that this server sends to its peers.
     pub(crate) own_info: PeerInfo,
     records: BTreeMap<NodeId, PeerRecord>,
     /// Set if any peer may be short of log space. While it is false, the admission of a write skips
@@ -118,20 +114,20 @@ pub(crate) struct PeerTable {
 
 impl PeerTable {
     pub(crate) fn new(local: NodeId, own_info: PeerInfo) -> PeerTable {
-        let (records, report_requests, usage) = Default::default();
         PeerTable {
-            local,
-            own_info,
-            records,
-            has_full_logs: false,
-            epoch_ms: None,
-            own_certificates: None,
-            report_requests,
-            usage,
-            addresses: AddressBook::default(),
+        local,
+        own_info,
+        records: BTreeMap::new(),
+        has_full_logs: false,
+        epoch_ms: None,
+        own_certificates: None,
+        report_requests: ReportRequests::default(),
+        usage: UsageReporting::default(),
+        addresses: AddressBook::default(),
         }
     }
 
+    /// Returns the record of a peer, and creates it if there is none.
     fn record(&mut self, id: NodeId) -> &mut PeerRecord {
         self.records.entry(id).or_default()
     }
@@ -287,8 +283,7 @@ impl PeerTable {
         }
     }
 
-    /// Returns whether `action` may be executed. An outdated peer must get no message other than
-    /// peer info.
+    /// Returns whether `action` may be executed. A peer whose release is too old must get no message other than `PeerInfo`.
     pub(crate) fn allows(&self, action: &ReplicaAction) -> bool {
         let ReplicaAction::Send { to, message } = action else { return true };
         matches!(message, PeerMessage::PeerInfo(_)) || !self.is_outdated(*to)
@@ -307,6 +302,7 @@ impl PeerTable {
         configuration.members.keys().copied().filter(|id| *id != self.local)
     }
 
+    /// Records the settings and the state that a peer with a supported release has reported.
     pub(crate) fn info_received(&mut self, from: NodeId, peer_info: PeerInfo) {
         let peer = self.record(from);
         peer.is_outdated = false;

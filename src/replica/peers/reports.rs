@@ -7,6 +7,8 @@
 //!                     <── Progress ───────────
 //! ```
 //!
+//! A *report* has a member's role, alarms, memory and traffic, and its *condition* has more status, such as disk use and the time. *Progress* is how far the leader has replicated its log to each member.
+//!
 //! Even without a client, a member requests a report after each new connection and then every few
 //! seconds, to learn the memory limits and the clocks of the other members.
 
@@ -27,8 +29,7 @@ pub(super) const POLL_MS: u64 = 5_000;
 /// The time after which an unanswered poll for a report is repeated.
 const POLL_RETRY_MS: u64 = 1_000;
 
-/// Rate-limits this server's requests for reports and for replication progress, and caches the
-/// latter.
+/// Rate-limits this server's requests for status reports and for replication progress, and caches the leader's last response about progress.
 #[derive(Debug, Default)]
 pub(super) struct ReportRequests {
     request_reports_at_ms: u64,
@@ -59,7 +60,7 @@ impl PeerTable {
         }
     }
 
-    /// Asks the members whose next report is due.
+    /// Asks each member for its status report, if the periodic request to it is due.
     pub(crate) fn poll_reports<R>(
         &mut self,
         configuration: &Configuration,
@@ -110,8 +111,7 @@ impl PeerTable {
         (lowest_bytes < own_bytes / 4 * 3).then(warning)
     }
 
-    /// Returns whether all connected members have sent a report that is fresh as of the request at
-    /// `requested_ms`.
+    /// Returns whether each connected member has sent a status report since the client's request at `requested_ms`, or less than `FRESH_MS` before it.
     pub(crate) fn has_reports(&self, configuration: &Configuration, requested_ms: u64) -> bool {
         let is_new = |(_, at_ms): &(MemberStatusReport, u64)| at_ms + FRESH_MS > requested_ms;
         let mut asked = self.connected().filter(|id| configuration.contains(*id));
@@ -172,7 +172,8 @@ impl PeerTable {
         now_ms: u64,
     ) -> Option<Vec<MemberProgress>> {
         if let Some((members, at_ms)) = &self.report_requests.progress
-            && let age_ms @ ..FRESH_MS = now_ms.saturating_sub(*at_ms)
+            && let age_ms = now_ms.saturating_sub(*at_ms)
+            && age_ms < FRESH_MS
         {
             let aged = |member: &MemberProgress| MemberProgress {
                 silent_ms: member.silent_ms.saturating_add(age_ms),

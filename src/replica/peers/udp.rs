@@ -11,7 +11,7 @@ use crate::gossip::{Gossip, UnackedPings};
 use crate::replica::action::ReplicaEvent;
 use crate::replica::output::ReplicaOutput;
 
-/// The time for which a report proves that its sender runs.
+/// The time for which a status report, which arrives over TCP, proves that its sender is running.
 const PROOF_MS: u64 = 2 * POLL_MS;
 /// The least time from the first unanswered ping to the last one. A shorter loss is not reported.
 const MIN_SILENCE_MS: u64 = 2 * PROOF_MS;
@@ -55,6 +55,7 @@ impl UdpWarning {
 }
 
 impl PeerRecord {
+    /// Returns whether the peer is connected, and has recently sent a status report over TCP.
     fn answers_over_link(&self, now_ms: u64) -> bool {
         let has_proof = self.report.as_ref().is_some_and(|(_, at_ms)| now_ms < at_ms + PROOF_MS);
         self.is_connected() && has_proof

@@ -15,7 +15,7 @@ use crate::replica::message::PeerMessage;
 use crate::replica::output::ReplicaOutput;
 use crate::types::{Configuration, NodeId};
 
-/// The time for which a usage report counts as fresh. A report changes once per second.
+/// The time for which a member's statistics of its clients' calls count as fresh. They change once per second.
 const FRESH_MS: u64 = 500;
 /// The time for which a member keeps counting calls after a request for its usage.
 const COUNT_MS: u64 = 15_000;
@@ -67,8 +67,7 @@ impl PeerTable {
         self.record(from).usage = Some((Bytes::copy_from_slice(report), now_ms));
     }
 
-    /// Returns whether all connected members have sent a usage report that is fresh as of the
-    /// request at `requested_ms`.
+    /// Returns whether each connected member has sent a usage report since the client's request at `requested_ms`, or less than `FRESH_MS` before it.
     pub(crate) fn has_usages(&self, configuration: &Configuration, requested_ms: u64) -> bool {
         let is_new = |(_, at_ms): &(Bytes, u64)| at_ms + FRESH_MS > requested_ms;
         self.connected_members(configuration)

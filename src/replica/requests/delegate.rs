@@ -24,7 +24,7 @@ use crate::types::{
     response_bytes,
 };
 
-/// The most delegated commands in flight.
+/// The most commands that a follower with a full log may have in flight at the leader.
 const MAX_DELEGATED: usize = 1 << 10;
 /// The largest response that the leader sends back. For a larger one, the client is told that the
 /// outcome is unknown.
@@ -54,7 +54,7 @@ impl<R> PendingRequests<R> {
         (has_space && is_open).then_some(leader)
     }
 
-    /// Sends the command of a client to the leader.
+    /// Sends the command of a client to the leader, which executes it and returns the result.
     pub(crate) fn delegate(
         &mut self,
         leader: NodeId,
@@ -122,8 +122,7 @@ impl<R> PendingRequests<R> {
         let Some(batch) = self.writes.take_forwarded(from, id) else { return };
         match <[WriteWaiter<R>; 1]>::try_from(batch.waiters) {
             Ok([WriteWaiter::Local(reply)]) => output.written(vec![(reply, applied)]),
-            // A delegated command has exactly one local waiter. Only a faulty leader sends a result
-            // for another batch.
+            // The batch of a delegated command has exactly one requester, a client of this server. Only a faulty leader sends a result for another batch.
             Ok(other) => self.fail(other.into(), RequestFailure::OutcomeUnknown, output),
             Err(others) => self.fail(others, RequestFailure::OutcomeUnknown, output),
         }

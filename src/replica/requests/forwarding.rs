@@ -9,11 +9,9 @@
 //!     a later id of its own, or a later term          can never be committed, and is sent again
 //! ```
 //!
-//! This works because the leader appends a batch only in the term that the batch states, and the
-//! batches of one follower process (their *origin*) only in ascending order. No response is needed,
-//! so neither a broken link nor the leader's death leaves an outcome unknown. Only a snapshot that
-//! replaces those entries does. If a batch may be lost, the follower sends an empty batch after it,
-//! whose id in the log settles the outcome.
+//! A batch that is sent this way is a *proposal*. Its id consists of its *origin*, which identifies the follower's process, and an ascending number. The leader acknowledges that it has queued a proposal with a *receipt*, which says nothing about the outcome.
+//!
+//! The table holds because the leader appends a batch only in the term that the batch states, and the batches of one origin only in ascending order. No response is needed, so neither a broken link nor the leader's death leaves an outcome unknown. Only a snapshot that replaces those entries does. If a batch may be lost, the follower sends an empty batch after it, whose id in the log settles the outcome.
 //!
 //! Lease renewals overtake other batches, and may safely be applied twice. They are sent as
 //! `Forward` instead: the leader responds with their position in the log, and a lost response
@@ -35,7 +33,7 @@ use crate::types::{BatchId, Index, NodeId};
 /// The most follower processes whose last batch id a leader remembers. It allows for many restarts
 /// of each member.
 const MAX_ORIGINS: usize = 256;
-/// The most times that the pause between two empty probe batches doubles.
+/// A follower sends empty batches to find out whether earlier ones were lost. The pause between two of them doubles at most this many times.
 const MAX_DOUBLINGS: u32 = 5;
 
 /// The state of forwarding under one leader.
@@ -103,11 +101,13 @@ impl<R> PendingRequests<R> {
         }
     }
 
+    /// Takes the next batch that may be forwarded now. Lease renewals go first.
     fn next_to_forward(&mut self, now_ms: u64) -> Option<WriteBatch<R>> {
         let renewals = self.writes.next_renewals(BatchRoute::Link, RenewalSelection::Due, now_ms);
         renewals.or_else(|| self.writes.next_batch(BatchRoute::Link, now_ms))
     }
 
+    /// Sends a batch with its id to the leader, and restarts the timer after which unsettled batches count as possibly lost.
     fn send_proposal(
         &mut self,
         leader: NodeId,
@@ -129,8 +129,7 @@ impl<R> PendingRequests<R> {
         );
     }
 
-    /// Handles lost messages to or from `peer`. Fails the batches that need its response, and makes
-    /// an empty batch due, which settles the outcome of the proposals.
+    /// Handles lost messages to or from `peer`. Fails the batches that need its response. If `peer` is the leader, also makes an empty batch due: once that is committed, the log shows whether the earlier batches arrived.
     pub(super) fn forwards_lost(
         &mut self,
         peer: NodeId,
@@ -144,7 +143,7 @@ impl<R> PendingRequests<R> {
         self.fail(lost, RequestFailure::OutcomeUnknown, output);
     }
 
-    /// Handles the leader's receipt for a proposal.
+    /// Handles the leader's acknowledgement that it has queued a forwarded batch.
     pub(crate) fn proposal_queued(&mut self, from: NodeId, receipt: ProposalReceipt, now_ms: u64) {
         let ProposalReceipt { number: id, share_bytes } = receipt;
         self.writes.flow.set_granted_share(share_bytes);
@@ -157,9 +156,7 @@ impl<R> PendingRequests<R> {
         }
     }
 
-    /// Handles the leader's notice of a forwarded batch's position in the log. The entries up to
-    /// `committed_index` have already been matched with their waiters, so a position among them
-    /// arrives too late.
+    /// Handles the leader's notice of a forwarded batch's position in the log. The entries up to `committed_index` have already been passed on to be applied. A position among them arrives too late to get the results, so the batch's writes fail with an unknown outcome.
     pub(crate) fn forward_placed(
         &mut self,
         (from, id): (NodeId, u64),
@@ -175,6 +172,7 @@ impl<R> PendingRequests<R> {
         self.writes.insert_proposed(batch.into_proposed(batch_position));
     }
 
+    /// Removes and returns the forwarded batch to which the leader `from` has responded.
     fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<WriteBatch<R>> {
         self.writes.received(from, id, now_ms);
         let batch = self.writes.take_forwarded(from, id)?;
@@ -255,9 +253,9 @@ pub(super) fn notify_positions<R>(
 ) {
     for waiter in waiters {
         let count = waiter.count();
-        if let WriteWaiter::Forwarded { from, id, position_notice: placement, .. } = waiter {
+        if let WriteWaiter::Forwarded { from, id, position_notice: notice, .. } = waiter {
             cx.raft.await_commit(*from, batch_position.index);
-            if std::mem::replace(placement, PositionNotice::Known) == PositionNotice::Unsent {
+            if std::mem::replace(notice, PositionNotice::Known) == PositionNotice::Unsent {
                 cx.output.send(*from, PeerMessage::Placed { id: *id, batch_position });
             }
         }

@@ -1,10 +1,7 @@
 //! Distinguishes a lost majority from an ordinary election. Only a lost majority makes the server
 //! reject calls and advise a forced recovery. Raft's votes never depend on the result.
 //!
-//! A server reports a lost majority once too few voters have been reachable for an election
-//! timeout. After a start its links are not up yet, so it waits for half the timeout of a call, at
-//! least 2.5 s. It rejects calls only after the whole timeout, so that a quick restart of the other
-//! voters fails none.
+//! The *call timeout* is the time for which a client's call waits for a leader, at least 5 s. A server reports a lost majority once too few voters have been reachable for an election timeout. After a start its links are not up yet, so it waits for half the call timeout instead. It rejects calls only after the whole call timeout, so that no call fails during a quick restart of the other voters.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +13,13 @@ const REPEAT_MS: u64 = 60_000;
 /// Tracks whether this server reaches a majority of the voters.
 #[derive(Debug, Default)]
 pub(super) struct MajorityTracker {
+    /// Set once this server has reached a majority.
     was_reached: bool,
     /// The time since which too few voters are reachable.
     missing_since_ms: Option<u64>,
     is_lost: bool,
     is_lost_past_call_timeout: bool,
+    /// The time at which the lost majority was last logged.
     logged_ms: Option<u64>,
 }
 
@@ -31,8 +30,7 @@ impl MajorityTracker {
         self.is_lost
     }
 
-    /// Returns whether the majority has been unreachable for the whole call timeout. Until then,
-    /// calls wait, so that a quick restart of the other voters fails none.
+    /// Returns whether the majority has been unreachable for as long as a call waits for a leader. Until then, calls wait, so that none fails during a quick restart of the other voters.
     pub(super) fn is_lost_past_call_timeout(&self) -> bool {
         self.is_lost_past_call_timeout
     }
@@ -52,11 +50,11 @@ impl MajorityTracker {
         timing: &AdaptiveTiming,
         now_ms: u64,
     ) -> Option<Vec<String>> {
-        let suffices = |voters: &BTreeSet<NodeId>| {
+        let has_reachable_majority = |voters: &BTreeSet<NodeId>| {
             voters.is_empty()
                 || voters.iter().filter(|id| is_reachable(**id)).count() > voters.len() / 2
         };
-        if suffices(&configuration.voters) && suffices(&configuration.outgoing) {
+        if has_reachable_majority(&configuration.voters) && has_reachable_majority(&configuration.outgoing) {
             *self = MajorityTracker {
                 was_reached: !configuration.voters.is_empty(),
                 ..MajorityTracker::default()

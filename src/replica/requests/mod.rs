@@ -7,6 +7,8 @@
 //! another member. An election among a live majority does not count towards that timeout, because
 //! slow disks can make it take longer. `serving` and `majority` detect the cases in which requests
 //! are rejected at once.
+//!
+//! Writes are collected into *batches*, which the leader proposes and a follower forwards to the leader. A *waiter* is the requester of a write: a client, a follower, or this server itself. A *renewal* is a write that keeps leases alive. A follower that allows *lazy commit* lets the leader delay its entries and commit notifications.
 
 mod delegate;
 mod forwarding;
@@ -68,8 +70,7 @@ pub(crate) struct PendingRequests<R> {
     /// Set for a short time after this server has stopped leading, while forwarded writes may still
     /// be on their way to it.
     is_handing_over: bool,
-    /// The term and leader for which this follower has allowed lazy commit notifications, if it
-    /// currently does.
+    /// The term and leader under which this follower has allowed the leader to delay commit notifications, if it currently does.
     lazy_commit_in: Option<LeaderEpoch>,
     /// The time until which more stale reads are expected.
     stale_readers_until_ms: u64,
@@ -105,7 +106,7 @@ impl<R> PendingRequests<R> {
         self.is_empty() && !self.is_handing_over
     }
 
-    /// Returns the time after `now_ms` at which queued requests may start.
+    /// Returns the time after `now_ms` at which a batch of writes or reads that waits for more to join it may start.
     pub(crate) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.writes.flow.deadline_ms(now_ms).min(self.reads.deadline_ms(now_ms))
     }
@@ -251,8 +252,7 @@ impl<R> PendingRequests<R> {
         let term = cx.raft.leadership().0;
         let len_bytes = builder.len_bytes();
         let Ok(index) = cx.raft.propose(builder) else {
-            // Raft's limit for the unwritten log is reached. The window keeps ordinary writes below
-            // it, so the cause is renewals, or the entries of an earlier leader.
+            // Raft's limit for the unwritten log is reached. Flow control keeps ordinary writes below that limit, so the cause is lease renewals, or the entries of an earlier leader.
             self.fail(waiters, RequestFailure::Overloaded, cx.output);
             return false;
         };
@@ -276,8 +276,7 @@ impl<R> PendingRequests<R> {
 
     /// Handles the next committed entry, and fails the writes that can no longer be committed.
     ///
-    /// Returns the waiters of the entry, each with the position of its first command, and an upper
-    /// bound on the bytes that their commands copy from existing values.
+    /// Returns the requesters that wait for the entry, each with the position of its first command, and an upper bound on the bytes that their commands copy from existing values.
     pub(crate) fn committed(
         &mut self,
         entry: &Entry,
@@ -292,8 +291,7 @@ impl<R> PendingRequests<R> {
         (waiters, uncommitted_bytes - self.writes.copied_bytes())
     }
 
-    /// Passes the result of a waiter's first command to that waiter. For a client of this server,
-    /// returns its reply handle and the result instead.
+    /// Handles the result of an applied command for its requester. For a client of this server, returns its reply handle and the result. A follower that has delegated the command is sent the result. A follower that has forwarded it applies the entry itself, and needs nothing.
     pub(crate) fn applied(
         &mut self,
         waiter: WriteWaiter<R>,
@@ -415,10 +413,7 @@ impl<R> PendingRequests<R> {
         self.serving.postpone(by_ms);
     }
 
-    /// Returns whether an election has begun since the last leader, and may still succeed. A
-    /// non-voter receives no vote requests, so its term does not rise during an election. It
-    /// assumes that an election is running whenever it has no leader. `MAX_ELECTION_MS` ends the
-    /// wait of both kinds.
+    /// Returns whether an election has begun since the last leader was lost, and may still succeed. A voter sees that from its higher term. A non-voter receives no vote requests, so its term does not rise, and it assumes an election whenever it has no leader. For both, the election stops counting after `MAX_ELECTION_MS`.
     pub(crate) fn awaits_election(
         &self,
         leadership: &LeadershipView,
@@ -473,8 +468,7 @@ impl<R> PendingRequests<R> {
         self.expire_started(overdue_ms.saturating_sub(backlog_ms), cx.output);
     }
 
-    /// Fails the forwarded requests whose response is no longer expected: overdue renewals, and
-    /// those that a former leader has had enough time to respond to.
+    /// Fails the forwarded requests whose response is no longer expected: lease renewals that are older than the call timeout, and requests that a former leader has had enough time to respond to.
     fn expire_forwarded(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
         let timing = cx.raft.timing();
         let leadership = cx.leadership;
@@ -522,8 +516,7 @@ impl<R> PendingRequests<R> {
         }
     }
 
-    /// Takes the reply handles of the queued client writes and of all reads. Other queued writes
-    /// get `failure`.
+    /// Takes the reply handles of the queued client writes (the first list) and of all reads (the second). The queued writes of other requesters get `failure`.
     fn take_waiting(
         &mut self,
         failure: RequestFailure,
@@ -560,8 +553,7 @@ impl<R> PendingRequests<R> {
                 // The follower needs no message, because it finds the outcome in its own log.
                 WriteWaiter::Forwarded { position_notice: PositionNotice::Known, .. } => {}
                 WriteWaiter::Forwarded { from, id, .. } | WriteWaiter::Delegated { from, id } => {
-                    // This failure is never sent to peers. `NoLeader` makes the follower resend the
-                    // batch.
+                    // `ProposalDropped` is never sent to peers. `NoLeader` replaces it, and makes the follower resend the batch.
                     let failure = if failure == RequestFailure::ProposalDropped {
                         RequestFailure::NoLeader
                     } else {

@@ -6,9 +6,7 @@
 //!               +--- lost ---+      reads have no effect, so a lost round is run again
 //! ```
 //!
-//! One round serves all reads that arrived before it began. Later reads wait for the next round,
-//! which begins when that one ends or is about a millisecond old. Raft reports each round as
-//! confirmed or lost, in any order.
+//! A *round* is one ReadIndex request to Raft. It serves all reads that arrived before it began. Later reads wait for the next round, which begins when the current one ends or is about a millisecond old. Raft reports each round as confirmed or lost, in any order.
 //!
 //! A round also proves that this server has caught up with the leader. A restarted server replays
 //! its log, and only the leader knows how far it must replay. So a round runs without reads after
@@ -21,7 +19,7 @@ use crate::types::Index;
 
 /// The number of pending reads at which new ones are rejected as overload.
 const MAX_UNANSWERED: usize = 256 << 10;
-/// With this many rounds in flight, new reads wait briefly, so that more of them share the next
+/// With this many ReadIndex rounds in flight, new reads wait briefly, so that more of them share the next
 /// round.
 const ENOUGH_ROUNDS: usize = 1;
 
@@ -36,7 +34,7 @@ struct PendingRead<R> {
 #[derive(Debug)]
 pub(super) struct PendingReads<R> {
     waiting: Vec<PendingRead<R>>,
-    /// The number and the reads of each round, until Raft reports its result.
+    /// The number and the reads of each ReadIndex round, until Raft reports its result.
     rounds: VecDeque<(u64, Vec<PendingRead<R>>)>,
     last_round: u64,
     spacing: BatchSpacing,
@@ -94,12 +92,12 @@ impl<R> PendingReads<R> {
         Some(self.last_round)
     }
 
-    /// Returns the time after `now_ms` at which waiting reads get their round.
+    /// Returns the time after `now_ms` at which waiting reads get their ReadIndex round.
     pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.spacing.deadline_ms(now_ms)
     }
 
-    /// Records the result of a round: its reads may be served once `index` is applied. If it is
+    /// Records the result of a ReadIndex round: its reads may be served once `index` is applied. If it is
     /// `None`, the round was lost, and its reads wait for the next one.
     pub(super) fn round_ended(&mut self, round: u64, index: Option<Index>) {
         let position = self.rounds.iter().position(|(number, _)| *number == round);

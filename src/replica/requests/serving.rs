@@ -5,8 +5,7 @@
 //! follower's log. So a follower whose log is idle asks the leader for a read index from time to
 //! time.
 //!
-//! In both outages, the follower rejects calls, so that clients try another member. The times below
-//! grow with the call timeout:
+//! In both outages, the follower rejects calls, so that clients try another member. The times below grow with the *call timeout*, the time for which a client's call waits for a leader:
 //!
 //! - *Stalled*: a follower lacks committed entries, and has stored none for 5 s. If its disk is
 //!   known to be stalled, one election timeout is enough.
@@ -42,8 +41,7 @@ pub(super) struct ServingState {
     is_stalled: bool,
     /// The time until which forwarded writes count as undeliverable.
     undelivered_until_ms: Option<u64>,
-    /// On an initial member, the time until which calls wait for the new cluster's first entry.
-    /// They are not rejected, because no other server could serve them sooner.
+    /// On a server that has just created its cluster, the time until which calls wait for the cluster's first entry. They are not rejected, because no other server could serve them sooner.
     bootstrap_until_ms: Option<u64>,
     /// The earliest time at which this server may ask for another leader again.
     request_transfer_at_ms: u64,
@@ -124,11 +122,9 @@ impl<R> PendingRequests<R> {
         !leadership.is_local() && now_ms >= self.serving.informed_ms + raft.timing().call_ms() / 2
     }
 
-    /// Handles the end of the link to `peer`, and returns whether writes now count as undelivered.
+    /// Handles the end of the link to `peer`. Returns whether this server now assumes that its forwarded writes do not reach the leader.
     ///
-    /// A link that is merely slow does not break. So if the link to a live leader breaks while
-    /// writes are overdue, the path is dropping them. That state lasts for a fixed time, because
-    /// only another large write could show that the path works again.
+    /// A link that is merely slow does not break. So if the link to a live leader breaks while writes are overdue, the path is dropping them. The assumption expires after a fixed time, because only another large write could show that the path works again.
     pub(crate) fn link_ended(
         &mut self,
         peer: NodeId,
@@ -207,8 +203,7 @@ impl<R> PendingRequests<R> {
         reason: Option<NotReadyReason>,
         output: &mut ReplicaOutput<R>,
     ) {
-        // Every new server starts as not admitted or restored, so those are not outages. A lost
-        // majority has its own event.
+        // Every new server rejects calls until it has a cluster (`NotAdmitted`, `Restored`), so those are not outages. A lost majority has its own event.
         let unlogged =
             [NotReadyReason::NotAdmitted, NotReadyReason::Restored, NotReadyReason::NoMajority];
         let reason = reason.filter(|cause| !unlogged.contains(cause));

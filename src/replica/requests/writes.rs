@@ -12,8 +12,7 @@
 //! the leader alone leaves no outcome unknown, because the committed entries show whether a batch
 //! was committed (`forwarding`).
 //!
-//! Renewals of leases have a queue of their own, which goes first. [`FlowControl`] decides when a
-//! batch leaves.
+//! The last batch of a queue is *open* while more writes can join it, and *closed* once it is too large or too old. A *waiter* is the requester of some commands of a batch: a client, a follower, or this server itself. A *renewal* is a write that keeps leases alive. Renewals have a queue of their own, which goes first. [`FlowControl`] decides when a batch leaves.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,11 +28,9 @@ use crate::types::{
 
 /// The largest batch. A command that is larger has a batch of its own.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// A batch closes at this number of commands. The last group or forwarded batch in it may exceed
-/// that.
+/// A batch takes no more writes once it has this many commands. It may exceed the number, because commands that arrive together are added together.
 const MAX_BATCH_COMMANDS: u32 = 16 << 10;
-/// A batch closes at this age. Its commands time out together, so they must have arrived at about
-/// the same time.
+/// A batch takes no more writes from this age on. Its commands time out together, so they must have arrived at about the same time.
 const MAX_BATCH_AGE_MS: u64 = 100;
 
 /// The requester of consecutive commands in a batch.
@@ -77,7 +74,7 @@ pub(crate) enum PositionNotice {
 }
 
 impl<R> WriteWaiter<R> {
-    /// Returns the number of its commands.
+    /// Returns the number of commands that belong to this requester.
     pub(super) fn count(&self) -> u32 {
         match self {
             WriteWaiter::Local(_) | WriteWaiter::Delegated { .. } | WriteWaiter::Maintenance => 1,
@@ -89,9 +86,9 @@ impl<R> WriteWaiter<R> {
 /// Selects the queued lease renewals to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewalSelection {
-    /// The open batch may wait for more renewals to join it.
+    /// Only the batches that are due. The last one may wait for more renewals to join it.
     Due,
-    /// The open batch is taken too.
+    /// All batches, including one that more renewals could still join.
     All,
 }
 
@@ -110,8 +107,7 @@ pub(crate) struct WriteBatch<R> {
     /// An [upper bound](max_copied_bytes) on the bytes that the commands copy from existing values.
     /// If a batch is split, its last part keeps the whole amount.
     pub(super) copied_bytes: usize,
-    /// The term of its [`ForwardedProposal`](crate::replica::message::ForwardedProposal), if it was
-    /// forwarded as one.
+    /// The only term in which the leader may append the batch, if it was forwarded as a [`ForwardedProposal`](crate::replica::message::ForwardedProposal).
     pub(super) term: Option<Term>,
 }
 
@@ -133,7 +129,7 @@ impl<R> WriteBatch<R> {
         }
     }
 
-    /// Returns a copy of its encoded commands.
+    /// Returns a copy of the batch's encoded commands.
     pub(crate) fn commands(&self) -> Bytes {
         Bytes::copy_from_slice(self.builder.body())
     }
@@ -167,8 +163,7 @@ impl<R> WriteBatch<R> {
         }
     }
 
-    /// Splits off the commands of as many leading waiters as fit into `max_bytes`, but at least one
-    /// waiter. Returns `None` if that would be the whole batch.
+    /// Splits off the first commands, up to `max_bytes`. The commands of one requester stay together, and those of the first are always taken. Returns `None` if that would be the whole batch.
     fn split_front(&mut self, max_bytes: usize) -> Option<WriteBatch<R>> {
         let body = Some(self.builder.body()).filter(|body| body.len() > max_bytes)?;
 
@@ -318,8 +313,7 @@ impl<R> PendingWrites<R> {
         batch.waiters.extend(replies.into_iter().map(WriteWaiter::Local));
     }
 
-    /// Adds a batch that a follower has forwarded. If it has an `origin`, a command with its batch
-    /// id precedes it.
+    /// Adds a batch that a follower has forwarded. If `origin`, the id of the follower's process, is given, a command with the batch's id precedes the batch, so that the follower can find it in the log.
     pub(super) fn push_forwarded(
         &mut self,
         from: NodeId,
@@ -385,11 +379,11 @@ impl<R> PendingWrites<R> {
 
     /// Takes the next batch of writes other than renewals, or its first part, unless it must wait.
     pub(super) fn next_batch(&mut self, route: BatchRoute, now_ms: u64) -> Option<WriteBatch<R>> {
+        // An empty queue yields `None`. The first batch can still grow only if it is the only one.
         let is_closed = self.queue.len().checked_sub(1)? > 0;
         let in_flight = self.in_flight(BatchClass::Writes);
 
-        // Failed batches are never acknowledged. So clear a window once nothing is in flight, or
-        // they would occupy it forever.
+        // A batch that has failed is never acknowledged, and would count against the limit on bytes in flight forever. So reset that count once nothing is in flight.
         if self.proposed.is_empty() {
             self.flow.uncommitted.clear();
         }
@@ -409,7 +403,7 @@ impl<R> PendingWrites<R> {
         Some(batch)
     }
 
-    /// Marks the flow as overdue if any batch in flight was sent before `cutoff_ms`.
+    /// Tells flow control whether any batch in flight was sent before `cutoff_ms`.
     pub(super) fn update_overdue(&mut self, cutoff_ms: u64) {
         let forwarded = self.forwarded.values().map(|batch| batch.sent_ms);
         let proposed = self.proposed.iter().map(|proposed| proposed.sent_ms);
@@ -449,17 +443,15 @@ impl<R> PendingWrites<R> {
         self.given_up_ms.take().or(self.unreceived_since_ms())
     }
 
-    /// Forgets the batches that were abandoned under an earlier leader.
+    /// Forgets that a batch was abandoned under an earlier leader, which says nothing about the path to the new one.
     pub(super) fn term_changed(&mut self) {
         self.given_up_ms = None;
     }
 
     /// Records a batch whose position in the log is known.
-    pub(super) fn insert_proposed(&mut self, insert_proposed: ProposedBatch<R>) {
-        let position = self
-            .proposed
-            .partition_point(|other| other.batch_position <= insert_proposed.batch_position);
-        self.proposed.insert(position, insert_proposed);
+    pub(super) fn insert_proposed(&mut self, batch: ProposedBatch<R>) {
+    let position = self.proposed.partition_point(|other| other.batch_position <= batch.batch_position);
+    self.proposed.insert(position, batch);
     }
 
     /// Removes and returns the forwarded batch that a response from `from` refers to.
@@ -501,6 +493,7 @@ impl<R> PendingWrites<R> {
         std::mem::replace(&mut self.next_id, next)
     }
 
+    /// Assigns the next id to a batch, and tracks the batch as forwarded to `to`. Returns the id and the encoded commands.
     fn record_forwarded(&mut self, to: NodeId, batch: WriteBatch<R>) -> (BatchId, Bytes) {
         let id = self.next_batch_id();
         let commands = batch.commands();
