@@ -1,8 +1,8 @@
 //! Stores a server's Paxos acceptor state while a cluster is being bootstrapped.
 //!
-//! The promised ballot is stored in the [identity](super::identity) record. The accepted proposal
-//! is too large for that record, so it has its own file, named "founding", which is replaced
-//! atomically by a rename:
+//! Servers that have no cluster yet use Paxos to agree on one bootstrap proposal. An acceptor must remember the ballot that it has promised and the proposal that it has accepted.
+//!
+//! The promised ballot is stored in the *identity record*, the small [file](super::identity) that holds the server's node id and cluster id. The accepted proposal is too large for that record, so it has its own file, named "founding", which is replaced atomically by a rename:
 //!
 //! ```text
 //!  0        4        8        16
@@ -23,8 +23,7 @@ use super::recovery::{CorruptionKind, RecoveryError};
 use crate::types::{AcceptorState, NodeId};
 
 const FILE: FileName = FileName::BootstrapProposal;
-/// The maximum number of bytes to read from the file. A larger proposal could not have arrived in a
-/// gossip push-pull.
+/// The maximum number of bytes to read from the proposal's file. Proposals arrive by gossip, whose full state exchange (push-pull) cannot carry a larger one.
 const MAX_FILE_BYTES: usize = (1 << 20) + (4 << 10);
 
 impl DurableStorage {
@@ -62,7 +61,9 @@ impl DurableStorage {
     /// the promised ballot, and remove the proposal's file.
     pub(super) fn drop_acceptor(&mut self) -> Vec<DiskOp> {
         let mut ops = self.store_promise(None);
-        ops.extend(std::mem::take(&mut self.acceptor).entry.map(|_| DiskOp::Remove { file: FILE }));
+        if std::mem::take(&mut self.acceptor).entry.is_some() {
+            ops.push(DiskOp::Remove { file: FILE });
+        }
         ops
     }
 }
@@ -119,6 +120,6 @@ fn decode(mut bytes: &[u8]) -> Option<(NodeId, AcceptorState)> {
     let body = bytes.get(..len_bytes)?;
     let is_checksum_valid =
         crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
-    let acceptor = AcceptorState::from_bytes(body).filter(|_| is_checksum_valid)?;
-    Some((NodeId(node), acceptor))
+    let acceptor = AcceptorState::from_bytes(body)?;
+    is_checksum_valid.then_some((NodeId(node), acceptor))
 }

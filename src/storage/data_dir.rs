@@ -1,5 +1,10 @@
-//! Tracks the files of a server's data directory, and translates changes such as log appends and
-//! snapshots into disk operations.
+//! Tracks the files of a server's data directory, and translates changes such as log appends and snapshots into disk operations.
+//!
+//! - The log is stored in *segment* files. A *spare* is a preallocated or recycled file that can become the next segment. An *extent* is a byte range of a segment that holds consecutive entries.
+//! - The identity (node id and cluster id) and the hard state (term and vote) are *dual records*: small values that are stored in two copies.
+//! - The *end mark* is a file that names the log's last durable block.
+//! - A *scrub* rereads the files of a running server to find corruption.
+//! - The *driver* is the caller that executes the disk operations.
 
 use std::collections::BTreeMap;
 
@@ -133,8 +138,7 @@ impl DurableStorage {
         }))
     }
 
-    /// Returns the extent on disk that starts with the entry at `first`, or `None` if the log does
-    /// not contain that entry.
+    /// Returns the byte range of a segment that holds the entry at `first` and some entries after it, or `None` if the log does not contain that entry.
     #[must_use]
     pub fn find_extent(&self, first: Index) -> Option<LogExtent> {
         self.wal.find(first)
@@ -153,7 +157,7 @@ impl DurableStorage {
         self.wal.record_corruption(extent.segment());
     }
 
-    /// Sets how many retired segments are kept for reuse: enough to hold `log_bytes` of log.
+    /// Sets how many segment files are kept for reuse after the log is truncated: enough to hold `log_bytes` of log.
     pub fn set_spare_budget(&mut self, log_bytes: u64) {
         self.wal.set_spare_budget(log_bytes);
     }
@@ -201,8 +205,7 @@ impl DurableStorage {
         self.identity
     }
 
-    /// Returns the store format that a release must support to read this log, if it is above 3. The
-    /// log entry that upgrades to it may not be committed yet.
+    /// Returns the store format (the version of the replicated data) that a release must support to read this log. Returns `None` up to format 3, which segment headers do not distinguish. The log entry that upgrades to the format may not be committed yet.
     #[must_use]
     pub fn log_format(&self) -> Option<StoreFormat> {
         self.wal.format()
@@ -317,8 +320,7 @@ impl DurableStorage {
         self.wal.spare_ready();
     }
 
-    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the
-    /// creation.
+    /// Records that the disk is too full to create the spare segment. The caller keeps retrying the creation.
     pub fn spare_failed_disk_full(&mut self) {
         self.wal.spare_failed_disk_full();
     }
@@ -473,7 +475,7 @@ pub(super) struct SnapshotFiles {
     /// The file size of each durable snapshot, by index. There are at most [`SNAPSHOTS_KEPT`].
     kept: BTreeMap<Index, u64>,
     writing: BTreeMap<SnapshotSource, UnfinishedSnapshot>,
-    /// A scrub has found corruption in the newest snapshot.
+    /// True if rereading the newest snapshot in the background (a scrub) has found corruption.
     pub(super) is_newest_corrupt: bool,
 }
 

@@ -93,31 +93,28 @@ impl DurableStorage {
         let record = DualRecord::new(FILE, RecordKind::LogEnd).encode(payload.as_flattened());
         let write = BlockWrite::new(FILE, 0, vec![record]);
 
-        let mut ops = match self.end_mark.begun.replace(block) {
-            Some(_) => Vec::new(),
-            None => {
-                vec![DiskOp::Create { file: FILE, len_bytes: BLOCK_BYTES as u64 }, DiskOp::SyncDir]
-            }
+        let is_first_write = self.end_mark.begun.replace(block).is_none();
+        let mut ops = if is_first_write {
+            vec![DiskOp::Create { file: FILE, len_bytes: BLOCK_BYTES as u64 }, DiskOp::SyncDir]
+        } else {
+            Vec::new()
         };
 
-        // If a later block is already being written, skip the flush: it would delay that block,
-        // which will get its own mark anyway.
+        // If a later log block is already being written, don't wait for this mark to become durable. The flush would delay that block, which will get its own mark anyway.
         let is_last = sequence >= self.wal.last_block().sequence;
         ops.push(if is_last { DiskOp::WriteDurable(write) } else { DiskOp::Write(write) });
         ops
     }
 
-    /// Records that the operations of the last [`mark`](DurableStorage::write_end_mark) are done.
+    /// Records that the operations of the last [`write_end_mark`](DurableStorage::write_end_mark) are done.
     pub fn end_mark_written(&mut self) {
         self.end_mark.written = self.end_mark.begun;
     }
 
-    /// Makes the next end mark point beyond the end of the log, at the entry `lost`, so that
-    /// recovery reports corruption instead of silently accepting a shorter log. Nothing may be
-    /// appended afterwards.
+    /// Records that the log lacks the entry `lost`, although that entry was once durable. The next end mark then points beyond the end of the log, so that recovery reports corruption instead of silently accepting a shorter log. Nothing may be appended afterwards.
     pub fn record_lost_entry(&mut self, lost: Index) {
         let sequence = self.wal.last_block().sequence + 1;
-        let segment = self.wal.end().0;
+        let (segment, _) = self.wal.end();
         self.end_mark.advance_to(LastBlock { sequence, segment, index: lost });
     }
 }
@@ -144,7 +141,8 @@ pub(super) fn check(
             let file = FileName::Segment(segment);
             Err(RecoveryError::LogTooShort { file, last: last.index, marked: index })
         }
-        mark => Ok(mark.filter(|_| disk.is_writable(FILE))),
+        Some(mark) if disk.is_writable(FILE) => Ok(Some(mark)),
+        _ => Ok(None),
     }
 }
 

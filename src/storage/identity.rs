@@ -4,9 +4,7 @@
 //! The payload is the node id, then the cluster id, both u64 little-endian. An id is never zero, so
 //! a cluster id of 0 means that the server has not joined a cluster yet.
 //!
-//! Until it joins, two more numbers may follow, which hold its Paxos promise for the bootstrap: the
-//! proposer's node id, and the ballot's round with the highest bit set. Release 0.3.0 stored a
-//! different kind of promise there, called a pledge, and reads a ballot as such a pledge.
+//! Servers without a cluster use Paxos to agree on how to bootstrap one. Until a server joins, two more numbers may therefore follow, which hold the ballot that it has promised: the proposer's node id, and the ballot's round with the highest bit set. Release 0.3.0 stored a different kind of promise there, called a pledge. If that release opens the directory, it takes a stored ballot for a pledge.
 
 use super::dual_record::RecordKind;
 use super::op::FileName;
@@ -47,8 +45,11 @@ impl ServerIdentity {
     }
 
     pub(super) fn decode(payload: &[u8]) -> Option<ServerIdentity> {
-        let payload: &[u8; 16] =
-            payload.first_chunk().filter(|_| matches!(payload.len(), 16 | 32))?;
+        // The payload holds the two ids, and optionally the two numbers of a promise.
+        if !matches!(payload.len(), 16 | 32) {
+            return None;
+        }
+        let payload: &[u8; 16] = payload.first_chunk()?;
         let [node, cluster] = [0, 8].map(|at| {
             u64::from_le_bytes(*payload[at..].first_chunk().expect("sixteen bytes hold two ids"))
         });
@@ -67,10 +68,10 @@ impl ServerIdentity {
     pub(super) fn decode_promise(payload: &[u8]) -> Option<StoredPromise> {
         let number = |at: usize| Some(u64::from_le_bytes(*payload.get(at..)?.first_chunk()?));
         let node = number(16)?;
-        let second = number(24)?;
-        Some(match second & BALLOT_BIT {
-            0 => StoredPromise::LegacyPledge([node, second]),
-            _ => StoredPromise::Ballot(PaxosBallot { round: second as u32, node }),
+        let round_or_checksum = number(24)?;
+        Some(match round_or_checksum & BALLOT_BIT {
+            0 => StoredPromise::LegacyPledge([node, round_or_checksum]),
+            _ => StoredPromise::Ballot(PaxosBallot { round: round_or_checksum as u32, node }),
         })
     }
 }

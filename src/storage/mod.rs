@@ -7,6 +7,7 @@
 //! ```text
 //!  data directory
 //!  +-- identity              node id, cluster id              two copies   dual_record, identity
+//!  +-- founding              accepted bootstrap proposal      replaced     acceptor
 //!  +-- hard-state            term, vote                       two copies   dual_record, hard_state
 //!  +-- log-end               the last durable block           one copy     end_mark
 //!  +-- wal-<id>              the log, in segments             append only  wal
@@ -15,15 +16,17 @@
 //!  +-- snapshot-<index>.*    an unfinished snapshot           temporary    snapshot
 //! ```
 //!
+//! The columns are the file, its contents, how it is written, and the modules that define it. A *segment* is one file of the log, and a *spare* is a file that is ready to become the next segment. The *end mark* in `log-end` lets recovery detect that the log has lost its end.
+//!
 //! # Order of operations
 //! The operations of a returned list run in order: each starts after the previous one has
-//! completed. Lists run in queues, and different queues may run at the same time:
+//! completed. The driver runs the lists in three queues, which may run at the same time:
 //!
-//! - the **log**: lists from `create`, `repairs`, `join_cluster`, `append`, `truncate_before`,
+//! - the **log**: lists from `create`, `repairs`, `store_acceptor`, `join_cluster`, `append`, `truncate_before`,
 //!   `reset_after` and received snapshots, in the order in which they were returned;
 //! - the **background**: lists from `prepare_spare` and from local snapshots. They only touch files
 //!   that the log doesn't use yet;
-//! - the **end mark**: lists from `mark`.
+//! - the **end mark**: lists from `write_end_mark`.
 //!
 //! [`DurableStorage`] updates its state as soon as it returns an operation, without waiting for the
 //! result. This is safe because a failed operation ends the process, unless it is one that [can be

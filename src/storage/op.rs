@@ -123,7 +123,7 @@ pub struct BlockWrite {
     pub kept_bytes: usize,
 }
 
-/// Reads a data directory for recovery, before any executor runs.
+/// Reads a data directory for recovery, before any [`DiskOp`] is executed.
 pub trait DiskReader {
     /// Returns the names of all files, in any order.
     ///
@@ -143,8 +143,7 @@ pub trait DiskReader {
     /// Returns an error if there is no such file or it cannot be read.
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>>;
 
-    /// Returns whether this process has permission to write `file`. The default suits a simulated
-    /// disk without permissions.
+    /// Returns whether this process has permission to write `file`. The default implementation returns true, for simulated disks that have no permissions.
     fn is_writable(&self, _file: FileName) -> bool {
         true
     }

@@ -17,6 +17,8 @@
 //!
 //! The two cases in the middle are caused by a crash between the installation of a snapshot and the
 //! restart of the log (Raft §7, rules 6 and 7 of InstallSnapshot). Recovery finishes that restart.
+//!
+//! Recovery only reads. It returns the changes that it needs as *repairs*, disk operations that the caller executes. The log is stored in *segment* files, which consist of checksummed *blocks* of entries. The *end mark* is a separate file that names the last durable block.
 
 use std::io;
 
@@ -81,7 +83,7 @@ impl RecoveredState<StoredLogSummary> {
     }
 }
 
-/// Decodes the entries of `extent` from the result of reading it.
+/// Decodes the log entries in `extent`, a byte range of a segment, from the result of reading that range.
 ///
 /// # Errors
 /// When the read has failed, or the first block is corrupt.
@@ -243,8 +245,7 @@ impl RecoveryError {
         }
     }
 
-    /// Returns the error message without the advice for operators, which does not apply when the
-    /// data is being healed or salvaged.
+    /// Returns the error message without the advice for operators. The advice does not apply when the server is already restoring its data from its peers, or during a salvage.
     #[must_use]
     pub fn without_advice(&self) -> String {
         let mut text = self.to_string();
@@ -256,10 +257,10 @@ impl RecoveryError {
 /// The kind of corruption that recovery has found in a file.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum CorruptionKind {
-    /// Both copies of a record are invalid.
+    /// Both copies of the identity, or of the term and vote, are invalid.
     #[error("neither copy of the record is sound")]
     BothCopies,
-    /// The only copy of a record is invalid.
+    /// The file of the bootstrap proposal, which has only one copy, is invalid.
     #[error("the record is not sound")]
     Record,
     /// A segment's header is invalid.
@@ -271,7 +272,7 @@ pub enum CorruptionKind {
     /// A segment's length differs from the length in its header.
     #[error("the file has the wrong length, {0} bytes")]
     Length(u64),
-    /// The records of a block don't match its header, although later blocks exist.
+    /// The entries of a block don't match its header, although later blocks exist.
     #[error("a block that was made durable is damaged")]
     Block,
     /// A block is missing, although later blocks exist.
@@ -386,8 +387,7 @@ pub(super) fn list(disk: &impl DiskReader) -> Result<Vec<FileName>, RecoveryErro
     Ok(files)
 }
 
-/// Returns whether `file` proves that a server has run in this directory, because it is only
-/// written after the identity exists.
+/// Returns whether `file` proves that a server has run in this directory. That is the case if the file holds data that is only written once the identity file exists.
 fn holds_history(disk: &impl DiskReader, file: FileName) -> Result<bool, RecoveryError> {
     match file {
         // The first segment is created before the identity, so it only counts if it has data after
@@ -398,8 +398,7 @@ fn holds_history(disk: &impl DiskReader, file: FileName) -> Result<bool, Recover
             Ok(blocks.iter().any(|byte| *byte != 0))
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
-        // These prove nothing, because earlier releases leave them behind when they quarantine the
-        // other files.
+        // These files don't prove that the directory had an identity: when an earlier release moves a corrupt directory's files aside to start afresh, it leaves these behind.
         FileName::LogEnd | FileName::BootstrapProposal | FileName::BootstrapProposalTemp => {
             Ok(false)
         }
@@ -409,13 +408,13 @@ fn holds_history(disk: &impl DiskReader, file: FileName) -> Result<bool, Recover
     }
 }
 
-/// Returns whether a term or vote was ever stored, which a server does before it acknowledges
-/// anything. An unreadable record counts as false, since its first write may not have finished.
+/// Returns whether a term or vote was ever stored, which a server does before it acknowledges anything. Returns false if the hard state file is unreadable, because a crash during the first start may have interrupted its creation.
 fn has_seen_a_term(disk: &impl DiskReader) -> bool {
     read_dual_record(disk, FileName::HardState, RecordKind::HardState, hard_state::decode)
         .is_ok_and(|(hard_state, _)| hard_state != HardState::default())
 }
 
+/// Reads a file that holds a small value in two copies. Returns the decoded value, and the details of the read, including the operations that repair the copies.
 pub(super) fn read_dual_record<T>(
     disk: &impl DiskReader,
     file: FileName,

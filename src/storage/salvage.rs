@@ -6,6 +6,8 @@
 //!  all          <-------------------------------->            <-------------->
 //! ```
 //!
+//! The two lines show what each [`SalvageExtent`] saves. A *run* is a sequence of consecutive log entries from intact blocks of the log.
+//!
 //! Salvage never writes to the directory. Its result is only used to make a backup, never as a
 //! member's state, because a server that has lost acknowledged entries must not vote.
 
@@ -22,7 +24,7 @@ use super::snapshot::{self, SnapshotPart, read_intact_parts, read_snapshot};
 use super::wal::{self, IntactRun, SEGMENT_BYTES, WAL_VERSION};
 use crate::types::{ClusterId, Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
 
-/// The part of a corrupt directory that a salvage saves.
+/// Selects how much of a corrupt directory a salvage saves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SalvageExtent {
     /// The last consistent state before any corruption.
@@ -95,7 +97,7 @@ pub struct ReadableMetadata {
     pub cluster: Option<Option<ClusterId>>,
     /// The latest configuration that can be read.
     pub configuration: Configuration,
-    /// The size of the spare segments, which hold no data.
+    /// The size of the spare files, which are preallocated for the log and hold no data.
     pub spare_bytes: u64,
 }
 
@@ -139,10 +141,12 @@ impl<D: DiskReader> DiskReader for ErrorRecordingDisk<'_, D> {
     }
 }
 
+/// Collects the ids and the configuration from whichever files are intact. The ids come from the identity file, or else from the header of a segment or snapshot. The configuration is the last one in the log after the snapshot, or else the snapshot's.
 fn read_intact_metadata(disk: &impl DiskReader) -> Result<ReadableMetadata, RecoveryError> {
     for (file, version) in recovery::file_versions(disk)? {
         let is_log = matches!(file, FileName::Segment(_));
-        if version > if is_log { WAL_VERSION } else { snapshot::VERSION } {
+        let latest_version = if is_log { WAL_VERSION } else { snapshot::VERSION };
+        if version > latest_version {
             return Err(RecoveryError::Version { file, version });
         }
     }
@@ -240,7 +244,9 @@ pub fn salvage(
             salvaged.missing_versions = missing;
             salvaged.entries.clear();
         }
-        intact().for_each(|entry| salvaged.push(entry));
+        for entry in intact() {
+            salvaged.push(entry);
+        }
     }
 
     // Report the entries that are known to have existed but are not saved.
@@ -253,9 +259,9 @@ pub fn salvage(
     let last = salvaged.last();
     if highest_index > last {
         salvaged.findings.push(SalvageFinding::MissingEntries(last.next(), highest_index));
-        salvaged.findings.extend(
-            (has_more && extent == SalvageExtent::Consistent).then_some(SalvageFinding::LeftOut),
-        );
+        if has_more && extent == SalvageExtent::Consistent {
+            salvaged.findings.push(SalvageFinding::LeftOut);
+        }
     }
     salvaged.findings.push(SalvageFinding::LogEnd(highest_index.max(last)));
     Ok(salvaged)
@@ -297,8 +303,7 @@ impl SalvagedState {
         Ok(corrupt_snapshots)
     }
 
-    /// Adds an entry, unless its index is already saved or its term is lower than the last saved
-    /// one, which means that a later leader has replaced it.
+    /// Adds an entry, unless its index is already saved. Also skips an entry whose term is lower than that of the last saved entry, because a later leader has replaced such an entry.
     fn push(&mut self, entry: &Entry) {
         let next = self.last().next();
         let term = self.entries.last().map_or(self.snapshot.term, Entry::term);
@@ -323,8 +328,7 @@ impl SalvagedState {
     }
 }
 
-/// Returns the entries of `run` that follow `snapshot`, or `None` if the run does not connect to
-/// the snapshot or conflicts with it.
+/// Returns those of the consecutive entries in `run` that follow `snapshot`, or `None` if the run does not connect to the snapshot or conflicts with it.
 fn entries_after_snapshot<'a>(run: &'a IntactRun, snapshot: &SnapshotMeta) -> Option<&'a [Entry]> {
     let covered = snapshot.index.0.checked_sub(run.base?.0)?;
     let (before, after) = run.entries.split_at_checked(covered as usize)?;
@@ -351,10 +355,10 @@ pub(super) fn read_or_zeros(
     offset: u64,
     len_bytes: usize,
 ) -> Bytes {
-    let by_block = |_| {
+    let read_block_by_block = |_| {
         let end = disk.len_bytes(file).unwrap_or(0).min(offset + len_bytes as u64);
         let block = |at| disk.read_at(file, at, BLOCK_BYTES).unwrap_or(vec![0; BLOCK_BYTES]);
         (offset..end).step_by(BLOCK_BYTES).flat_map(block).collect()
     };
-    disk.read_at(file, offset, len_bytes).unwrap_or_else(by_block).into()
+    disk.read_at(file, offset, len_bytes).unwrap_or_else(read_block_by_block).into()
 }

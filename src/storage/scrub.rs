@@ -1,14 +1,16 @@
-//! Verifies, while the server runs, the files that a restart would read, and repairs corruption
-//! from the state in memory.
+//! Verifies, while the server runs, the files that a restart would read, and repairs corruption from the state in memory. This is called *scrubbing*.
 //!
-//! | corrupt | repair |
+//! A [`ScrubPass`] does no I/O. Its caller asks it for the next read, executes that read, and passes the bytes (a *chunk*) back. The pass works through a list of *targets*:
+//!
+//! | target | repair if it is corrupt |
 //! |---|---|
-//! | a copy of the identity, or of term and vote | rewrite that copy |
+//! | each copy of the identity, and of term and vote | rewrite that copy |
 //! | the newest snapshot | take a new snapshot, even at the same index |
-//! | a segment | take a new snapshot, then remove the segment (`wal/scrub.rs`) |
+//! | each segment (file) of the log | take a new snapshot, then remove the segment (`wal/scrub.rs`) |
 //!
-//! A pass covers the data that was durable when it began. It skips files that have been replaced
-//! since.
+//! The identity and the hard state (term and vote) are called *records* here. Each is a small value that is stored twice in its file, with a sequence number that counts its updates.
+//!
+//! A pass covers the data that was durable when it began. It skips files that have been replaced since.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -21,24 +23,29 @@ use super::wal::{SegmentId, SegmentScan, WriteAheadLog};
 use super::{DurableStorage, SnapshotDecoder};
 use crate::types::Index;
 
-/// The files of the two-copy records, in the order of [`DurableStorage::records`].
+/// The files of the two records that are stored in two copies, in the order of [`DurableStorage::records`].
 const RECORD_FILES: [FileName; 2] = [FileName::Identity, FileName::HardState];
 
 /// One pass that reads and verifies all durable files of a server, chunk by chunk.
 #[derive(Debug, Default)]
 pub struct ScrubPass {
+    /// The targets that are not completely verified yet. The first one is being read.
     targets: VecDeque<ScrubTarget>,
 }
 
+/// A file, or a part of one, that a pass verifies.
 #[derive(Debug)]
 enum ScrubTarget {
-    /// One copy of the record in `RECORDS[record]`. It is skipped if the record was updated since
-    /// `sequence`.
+    /// One of the two copies of the identity or of the hard state.
     RecordCopy {
+        /// The index of the file in [`RECORD_FILES`].
         record: usize,
+        /// The offset of the copy in that file.
         offset: u64,
+        /// The record's sequence number when the pass began. The copy is skipped if the record has been updated since.
         sequence: u64,
     },
+    /// The newest snapshot, which is verified up to `offset`.
     Snapshot {
         index: Index,
         offset: u64,
@@ -51,11 +58,11 @@ enum ScrubTarget {
 /// verified, and which record copies need repair.
 #[derive(Debug)]
 pub(super) struct ScrubState {
-    /// The number of durable updates of each record.
+    /// The number of durable updates of the identity and of the hard state, in that order.
     sequences: [u64; 2],
     /// The segment and the offset at which the durable log ends.
     log_end: (SegmentId, u64),
-    /// The corrupt copies of records, by file and offset.
+    /// The corrupt copies of the identity and the hard state, by file and offset.
     corrupt_copies: BTreeSet<(FileName, u64)>,
 }
 
@@ -111,24 +118,27 @@ impl ScrubPass {
         })
     }
 
-    /// Verifies the result of the read that [`next_read`](ScrubPass::next_read) has requested. If
-    /// it shows corruption, records that in `storage` and returns the corrupt file.
+    /// Verifies the result of the read that [`next_read`](ScrubPass::next_read) has requested.
+    ///
+    /// Returns the file if the read shows it to be corrupt, after marking it for repair in `storage`. Returns `None` if no corruption was found.
     pub fn verify(
         &mut self,
         read: io::Result<Bytes>,
         storage: &mut DurableStorage,
     ) -> Option<FileName> {
         let mut target = self.targets.pop_front().filter(|target| target.is_in_use(storage))?;
-        let is_last = match read {
-            Ok(chunk) => target.verify(&chunk, storage),
-            Err(error) if error.kind() == UNREADABLE => None,
+        let is_target_done = match read {
+            Ok(chunk) => match target.verify_chunk(&chunk, storage) {
+                Some(is_last_chunk) => is_last_chunk,
+                None => return Some(target.mark_corrupt(storage)),
+            },
+            Err(error) if error.kind() == UNREADABLE => return Some(target.mark_corrupt(storage)),
             // Other errors do not prove corruption. Skip the file; the next pass tries it again.
-            Err(_) => Some(true),
+            Err(_) => true,
         };
-        match is_last {
-            None => return Some(target.record_corruption(storage)),
-            Some(false) => self.targets.push_front(target),
-            Some(true) => {}
+
+        if !is_target_done {
+            self.targets.push_front(target);
         }
         None
     }
@@ -147,9 +157,8 @@ impl ScrubTarget {
         }
     }
 
-    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more
-    /// follow, and `None` if it is corrupt.
-    fn verify(&mut self, chunk: &Bytes, storage: &DurableStorage) -> Option<bool> {
+    /// Verifies the next chunk of the target, and returns whether it was the last chunk. Returns `None` if verification fails, which means that the target is corrupt.
+    fn verify_chunk(&mut self, chunk: &Bytes, storage: &DurableStorage) -> Option<bool> {
         match self {
             ScrubTarget::RecordCopy { record, .. } => {
                 chunk.starts_with(&storage.record_copy(RECORD_FILES[*record])).then_some(true)
@@ -158,13 +167,15 @@ impl ScrubTarget {
                 *offset += chunk.len() as u64;
                 decoder.feed(chunk.clone());
                 let is_whole = decoder.skip_parts().ok()?;
+                // An empty chunk is the end of the file, where the snapshot must be complete.
                 if chunk.is_empty() { is_whole.then_some(true) } else { Some(false) }
             }
             ScrubTarget::Segment(scan) => scan.verify(chunk),
         }
     }
 
-    fn record_corruption(self, storage: &mut DurableStorage) -> FileName {
+    /// Marks the target for repair in `storage`, and returns its file.
+    fn mark_corrupt(self, storage: &mut DurableStorage) -> FileName {
         match self {
             ScrubTarget::RecordCopy { record, offset, .. } => {
                 storage.scrub_state.corrupt_copies.insert((RECORD_FILES[record], offset));
@@ -183,7 +194,7 @@ impl ScrubTarget {
 }
 
 impl DurableStorage {
-    /// Records that all log operations returned so far are done. From then on, a [`ScrubPass`] may
+    /// Notes that all log operations returned so far are done. From then on, a [`ScrubPass`] may
     /// verify what they wrote, and the [end mark](DurableStorage::write_end_mark) may point to it.
     pub fn log_written(&mut self) {
         self.scrub_state.sequences = self.records().map(|record| record.sequence());
@@ -199,8 +210,7 @@ impl DurableStorage {
             || !self.scrub_state.corrupt_copies.is_empty()
     }
 
-    /// Returns whether a repair is waiting for a snapshot, and a snapshot at the index `applied`
-    /// would be recent enough.
+    /// Returns whether the caller should take a snapshot at the index `applied` to repair corruption. That is the case if the newest snapshot is corrupt. It is also the case if removing a corrupt segment needs a later snapshot, and `applied` is late enough.
     #[must_use]
     pub fn needs_snapshot(&self, applied: Index) -> bool {
         let is_missing = |needed| self.snapshot_index() < needed && needed <= applied;

@@ -1,10 +1,7 @@
 //! Detects corruption in the store's memory, and hashes the store for comparison with other
 //! members.
 //!
-//! Each version gets a checksum when it is created. The checksum is verified wherever corrupt bytes
-//! could spread under a new, valid checksum: in snapshots, in backups, and when apply copies a
-//! value or compares it with one of similar length. A much longer value is not verified, because it
-//! is unequal regardless of its bytes.
+//! Each *version* (one value of a key) gets a checksum when it is created. The checksum is verified wherever corrupt bytes could spread under a new, valid checksum: in snapshots, in backups, and when a log command copies a value or compares it with an operand of similar length. A value that is much longer than the operand is not verified, because the two are unequal regardless of its bytes.
 //!
 //! Client reads verify nothing. Leases, users and quotas have no checksum, and are covered only by
 //! the hash.
@@ -54,8 +51,7 @@ impl Store {
 }
 
 impl ViewPage {
-    /// Returns the hash of the page's contents. The sum over all pages of a
-    /// [view](Store::open_state) is the same on all members, regardless of where their pages end.
+    /// Returns the hash of the page's contents. A page is one batch of a [read of the whole store](Store::open_state). The sum over all pages of that read is the same on all members, regardless of where their pages end.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         let numbers =
@@ -70,8 +66,7 @@ impl ViewPage {
 }
 
 impl StateHash {
-    /// Returns the hash of a snapshot section. The summary of deletes may differ between members,
-    /// so it hashes to zero.
+    /// Returns the hash of a snapshot section. The section that summarizes the compacted deletes may differ between members, so it hashes to zero.
     pub(super) fn of_section(part: &SnapshotSection) -> StateHash {
         match part {
             SnapshotSection::Quotas(part) => StateHash::of(&[checksum_of(part).into()]),

@@ -14,17 +14,15 @@
 //!
 //! Each change gets the next revision, and a transaction is one change. An empty store has
 //! revision 1. A delete writes a *tombstone*, which is a version without a value; all other
-//! versions are *live*. The store can therefore be read as it was at any revision since the last
-//! compaction (`view.rs`, `range.rs`, `range_count.rs`).
+//! versions are *live*. The store can therefore be read as it was at any revision since the last compaction (`view.rs`, `range.rs`, `range_count.rs`). A version in the queue is also called an *event*, because watches read it from there.
 //!
-//! A compaction sets the first readable revision, identically on all members. [`Store::trim`] then
-//! frees the older versions in small steps, except those that an open view still needs
-//! (`retention.rs`, `history/mod.rs`, `pinned_versions.rs`).
+//! A compaction sets the first readable revision, identically on all members. [`Store::trim`] then frees the older versions in small steps, except those that a running read, such as a *view* of the whole store, still needs (`retention.rs`, `history/mod.rs`, `pinned_versions.rs`).
 //!
-//! The log contains etcd's requests as the clients sent them, and each member determines their
-//! outcome when it applies them (`validate.rs`, `planner.rs`, `txn/mod.rs`). Commands and reads
-//! pause after a given amount of [work](Store::work), so that they cannot block the executor.
-//! Pausing never changes their outcome (`work_meter.rs`).
+//! The log contains etcd's requests as the clients sent them, and each member determines their outcome when it applies them (`validate.rs`, `planner.rs`, `txn/mod.rs`). The *format* is the version of the rules for that, which an `Upgrade` command raises on all members at the same log position.
+//!
+//! Commands and reads count their effort on the *work meter* (`work_meter.rs`). They *pause* when it reaches a limit that the caller gives, and are resumed later, so that they cannot block the thread. Pausing never changes their outcome.
+//!
+//! *Workers* are other threads that serve gets. Each has a copy of one *shard* of the keys, and the store *publishes* its new versions to them (`published_changes.rs`).
 //!
 //! Most of the time of a write is spent on cache misses. Apply therefore hashes the keys of the
 //! next commands in advance, prefetches their memory (`prefetch.rs`), and uses each hash for both
@@ -106,21 +104,19 @@ use work_meter::WorkMeter;
 #[derive(Debug)]
 pub struct Store {
     format: StoreFormat,
-    /// The last complete revision. The versions that a paused command has written so far have the
-    /// next revision.
+    /// The last complete revision. If a command is only partly applied, the versions that it has written so far have the next revision.
     revision: Revision,
     /// The newest version of each key. A deleted key keeps its tombstone here until trimming frees
     /// it.
     newest: KeyTable<Version>,
     /// The replaced versions of each key that has any.
     older: KeyTable<OlderVersions>,
-    /// The newest versions in key order. Unset while a recovering store
-    /// [defers](Store::defer_sorted_index) building the index.
+    /// The newest versions in key order. Unset while a recovering store [postpones](Store::defer_sorted_index) building the index until all keys are loaded.
     sorted_index: OnceCell<SortedIndex>,
     index_builder: RefCell<Option<IndexBuilder>>,
-    /// True if the sorted index must no longer be deferred, because it was needed or already
-    /// deferred once since the store was cleared.
+    /// True if `defer_sorted_index` must not drop the sorted index, because the index was needed or was already dropped once since the store was cleared.
     keeps_index: bool,
+    /// The number of keys that remain in each paginated list, so that its next page need not count them again.
     page_counts: RefCell<PageCountCache>,
     /// Every put and delete in revision order. The queue is complete from `first_event` on.
     events: BlockDeque<Version, EventIndex>,
@@ -140,8 +136,7 @@ pub struct Store {
     is_corrupt: Cell<bool>,
     /// The number and the total size of the live keys.
     sizes: LiveSizes,
-    /// The new versions that the workers' shards have yet to receive. `None` if the store does not
-    /// publish changes.
+    /// The new versions that have yet to be sent to the worker threads, which serve gets from copies of the keys. `None` if the store does not collect them.
     changes: Option<PublishedChanges>,
     counts: StoreCounters,
 }
@@ -162,8 +157,11 @@ pub struct StoreCounters {
 /// A command that used up its work budget and is only partly applied.
 #[derive(Debug)]
 enum PausedCommand {
+    /// A transaction.
     Txn(Box<RunningTxn>),
+    /// The removal of revoked or expired leases with their keys. `revoked_at` is the store's revision before a revoke, and `None` for a tick of the lease clock.
     LeaseSweep { revoked_at: Option<Revision> },
+    /// A new quota, whose current usage is being summed up.
     Quota(Box<NewQuota>),
 }
 
@@ -285,15 +283,13 @@ impl Store {
         }
     }
 
-    /// Sets whether a new store collects new versions for the workers' shards. By default it does
-    /// not.
+    /// Sets whether a new store collects its new versions for the worker threads, which serve gets from copies of the keys. By default it does not.
     #[must_use]
     pub fn with_published_changes(self, is_enabled: bool) -> Store {
         Store { changes: is_enabled.then(PublishedChanges::default), ..self }
     }
 
-    /// Sets the capacity of a new store's summary of deletes. The simulator uses a small one, so
-    /// that short runs fill it.
+    /// Sets how many key ranges a new store uses to summarize its compacted deletes. The simulator uses a small number, so that short runs reach it.
     #[must_use]
     pub fn with_summary_ranges(self, max_ranges: usize) -> Store {
         Store { delete_summary: DeleteSummary::new(max_ranges, self.delete_summary.floor), ..self }
@@ -352,8 +348,7 @@ impl Store {
             Command::Quota(quota) => return self.begin_quota(quota, pause_at),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
-            // A compaction without a user is the leader's automatic one. A client's request also
-            // erases the names of deleted keys.
+            // A compaction without a user is the leader's automatic one. A client's request also erases the names of deleted keys from the summary of compacted deletes.
             Command::Compact(revision) if user.is_none() => self.compact(revision),
             Command::Compact(revision) => self.compact_on_request(revision),
             Command::Set { .. } | Command::SetAsUser { .. } => {
@@ -373,8 +368,7 @@ impl Store {
             }
         };
 
-        // Charge every command at least one unit, so that a long run of trivial commands also
-        // pauses.
+        // Count at least one unit of work for every command, so that the caller's work limit also ends a long run of trivial commands.
         if self.work() == work_before {
             self.work.charge(1);
         }
@@ -432,6 +426,7 @@ impl Store {
         self.counts
     }
 
+    /// Validates a logged transaction by the rules of the current format, and prepares to run it.
     fn begin_txn(
         &mut self,
         request: TxnRequest,
@@ -485,8 +480,7 @@ impl Store {
         Some(self.finish(effect))
     }
 
-    /// Applies a put that is logged as a command of its own, if the user's permissions and the
-    /// quotas allow it.
+    /// Applies a plain put, which is logged without a surrounding transaction, if the user's permissions and the quotas allow it.
     fn apply_put(&mut self, user: UserId, hash: KeyHash, key: &[u8], value: &[u8]) -> ApplyOutcome {
         assert!(self.paused.is_none(), "commands are applied one after another");
         if self.auth.is_enabled()
@@ -576,8 +570,7 @@ impl Store {
         Ok(CommandEffect::Unchanged)
     }
 
-    /// Compacts at a client's request. Unlike an automatic compaction, this also erases the names
-    /// of deleted keys, so that watches from before `revision` are cancelled as in etcd.
+    /// Compacts at a client's request. Unlike an automatic compaction, this also erases the summary of the deletes up to `revision`, which contains the names of the deleted keys. Without that summary, watches from before `revision` cannot resume, and are cancelled as in etcd.
     fn compact_on_request(&mut self, revision: Revision) -> Result<CommandEffect, StoreError> {
         let result = self.compact(revision);
 
@@ -670,8 +663,7 @@ impl Store {
         self.newest.state_hash()
     }
 
-    /// Returns the hash of the keys selected by `is_wanted`, at the last complete revision. The
-    /// simulator uses it to compare the workers' shards with the store.
+    /// Returns the hash of the keys selected by `is_wanted`, at the last complete revision. The simulator uses it to compare the worker threads' copies of the keys with the store.
     #[must_use]
     pub fn state_hash_of(&self, is_wanted: impl Fn(&[u8]) -> bool) -> StateHash {
         let wanted = self.sorted_index().range(&[], None).filter(|newest| is_wanted(newest.key()));

@@ -1,15 +1,13 @@
-//! Collects newly written versions for the workers, each of which serves gets from its own copy of
-//! one shard of the keys.
+//! Collects newly written versions of keys for the *workers*. A worker is a thread that serves gets from its own copy of one *shard* (a subset) of the keys.
 
 use super::{Store, Version};
 
 /// The versions that were written since the last call of [`Store::take_changes`].
 #[derive(Debug, Default)]
 pub struct PublishedChanges {
-    /// True if the store was cleared before these changes, so the shards must be cleared first.
+    /// True if the store was cleared before these changes, so the workers must first clear their copies of the keys.
     pub is_cleared: bool,
-    /// Each new version, with the bytes that stay allocated until the shard has applied it: its own
-    /// size plus that of the version that it replaces.
+    /// Each new version, with the bytes that stay allocated until a worker has applied it to its copy: the version's own size plus that of the version that it replaces.
     pub versions: Vec<(Version, usize)>,
 }
 
@@ -24,8 +22,7 @@ impl Store {
     /// Takes the changes since the last call. Returns `None` if there are none, or if the store
     /// does not publish changes.
     ///
-    /// The changes of a paused command are included. They have a later revision than the store, and
-    /// must not be shown to readers until the command finishes.
+    /// The changes of a command that is only partly applied are included. They have a later revision than the store, and must not be shown to readers until the command finishes.
     pub fn take_changes(&mut self) -> Option<PublishedChanges> {
         let changes = self.changes.as_mut()?;
         (changes.is_cleared || !changes.versions.is_empty()).then(|| std::mem::take(changes))

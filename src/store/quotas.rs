@@ -1,16 +1,14 @@
 //! Enforces size quotas on key prefixes, so that one tenant cannot fill a shared store.
 //!
-//! A key is charged for its own bytes, its value and [`KEY_CHARGE_BYTES`]. A write is allowed if
-//! every affected prefix stays within its quota or does not grow. Apply checks this before it
-//! changes anything, so quotas are exact, and a rejected write takes no revision.
+//! The *charge* of a key is the size of its name and its value, plus [`KEY_CHARGE_BYTES`]. The *usage* of a prefix is the total charge of its keys. A write is allowed if every affected prefix stays within its quota or does not grow. Each member checks this when it applies the write, before it changes anything. So quotas are exact, and a rejected write takes no revision.
 //!
 //! For a transaction, only the branches that run are counted. Its deletes of single keys free up
 //! quota for its puts, but its range deletes do not: a range may have millions of keys, which would
 //! have to be visited twice.
 //!
-//! Only the limits are replicated. The usage is updated whenever a live version is added or
-//! replaced, including while a snapshot loads. If there are no quotas, they cost a write one
-//! comparison.
+//! Only the limits are replicated. The usage is updated whenever a key is written or deleted, including while a snapshot loads. If there are no quotas, they cost a write one comparison.
+//!
+//! A new quota must sum up the keys that its prefix already has. That command *pauses* when the store's work meter, a counter of effort that is unrelated to quota charges, reaches `pause_at`, and is resumed later.
 
 use std::collections::BTreeMap;
 
@@ -31,10 +29,9 @@ pub(super) const MAX_PREFIX_BYTES: usize = 2 << 20;
 pub struct QuotaUse {
     /// The key prefix to which the quota applies.
     pub prefix: Bytes,
-    /// The maximum total charge for the keys with this prefix.
+    /// The maximum total size of the keys with this prefix: their names, their values, and a fixed overhead per key.
     pub limit_bytes: u64,
-    /// The current total charge for those keys. It can exceed the limit if the limit was set below
-    /// it.
+    /// The current total size of the keys with this prefix. It can exceed the limit if the limit was set below it.
     pub used_bytes: u64,
 }
 
@@ -43,8 +40,7 @@ pub struct QuotaUse {
 pub(super) struct PrefixQuotas {
     /// Sorted by prefix.
     all: Vec<QuotaUse>,
-    /// For each quota, the position of the closest enclosing quota: the one with the longest prefix
-    /// of this quota's prefix.
+    /// For each quota, the position in `all` of the closest enclosing quota, if any. For example, a quota on `/a/` encloses one on `/a/b/`.
     parents: Vec<Option<usize>>,
     prefix_bytes: usize,
     /// If true, usage is still tracked, but no write is rejected.
@@ -224,8 +220,7 @@ impl Store {
         self.sizes.quotas.position(prefix).ok().map(|at| &self.quotas()[at])
     }
 
-    /// Stops enforcing quotas. A salvaged log may lack the deletes that freed space for later
-    /// writes, and replaying it must not reject those writes.
+    /// Stops enforcing quotas. A log that was salvaged from a corrupt directory may lack the deletes that freed space for later writes, and replaying it must not reject those writes.
     pub fn waive_quotas(&mut self) {
         self.sizes.quotas.is_waived = true;
     }

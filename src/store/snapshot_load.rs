@@ -1,5 +1,7 @@
 //! Fills an empty store with the contents of a snapshot.
 //!
+//! The caller calls [`Store::begin_load`], passes in each part of the snapshot, and ends with [`Store::finish_load`]. The versions from the compacted revision on also become *events*, the queue of puts and deletes that watches read. The *summary of deletes* is a list of key ranges that covers the compacted deletes from one revision on, its *floor*.
+//!
 //! A snapshot states its number of keys in advance, so the hash table can be sized once and does
 //! not grow while loading.
 
@@ -8,8 +10,7 @@ use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{AuthSnapshotPart, HistoryStart, Revision, SnapshotSection, StoreFormat};
 
-/// The sentinel floor of the summary of deletes while a snapshot is loading and has not supplied a
-/// summary.
+/// A placeholder for the first revision that the summary of compacted deletes covers (its floor). It is in effect while a snapshot is loading and has not supplied a summary.
 const NO_SUMMARY: Revision = Revision(u64::MAX);
 
 impl Store {
@@ -78,8 +79,7 @@ impl Store {
         }
     }
 
-    /// Completes the loading of a snapshot, and derives the retention bounds from the events that
-    /// it contained.
+    /// Completes the loading of a snapshot. Derives from the events that it contained at which revisions watches may start.
     pub fn finish_load(&mut self) {
         self.is_loading = false;
         self.retention.events_since_trim = 0;
@@ -96,9 +96,7 @@ impl Store {
         self.retention.last_released = self.retention.compacted;
         self.retention.sample_size(self.revision);
 
-        // If the snapshot had no summary of deletes, only the deletes among its events are known,
-        // so the floor is the first event. A summary's floor may be just after the compacted
-        // revision, if a client's compaction erased the names deleted there.
+        // Set the floor, the revision from which all deletes are known. If the snapshot had no summary of compacted deletes, only the deletes among its events are known, so the floor is the first event. A summary brings its own floor. That is at most one past the compacted revision, which is the case if a client's compaction erased the names of the keys deleted there.
         let has_summary = self.delete_summary.floor != NO_SUMMARY;
         let max_floor = if has_summary { self.compacted().next() } else { self.first_event() };
         self.delete_summary.floor = self.delete_summary.floor.min(max_floor);

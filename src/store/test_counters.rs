@@ -1,7 +1,6 @@
-//! Test-only instrumentation that counts what the store really does on the current thread,
-//! independently of its work meter.
+//! Test-only instrumentation that counts what the store really does on the current thread. It is independent of the store's *work meter*, the estimate by which commands and reads decide when to pause.
 //!
-//! A *step* is the load of one version, chunk or watcher, or the read of 512 bytes of a value.
+//! A *step* is the load of one key version, one chunk of the sorted index or one watcher, or the read of 512 bytes of a value.
 //! Tests compare these counts with the meter, and with the expected cost of an operation.
 
 use std::cell::{Cell, RefCell};

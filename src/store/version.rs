@@ -1,4 +1,4 @@
-//! Stores one version of a key in a single reference-counted allocation, which all indexes share.
+//! Stores one version of a key in a single reference-counted allocation, which all indexes share. A *version* is the result of one write: a value with its metadata, or a *tombstone* that records a delete.
 //!
 //! ```text
 //!  +----------+-------+------------+-----------------------+---------+-----+-------+----------+
@@ -105,7 +105,7 @@ impl Version {
         if lease != 0 {
             header |= HAS_LEASE;
             numbers[count] = lease.to_le_bytes();
-            count = count + 1;
+            count += 1;
         }
 
         let parts = [numbers[..count].as_flattened(), key, value.unwrap_or_default()];
@@ -230,8 +230,7 @@ impl Version {
         self.0.memory_bytes()
     }
 
-    /// Returns the history memory that this version's event takes until it is trimmed: its queue
-    /// entry, and for a delete also the tombstone.
+    /// Returns the memory that this version adds to the history of puts and deletes until it is compacted and freed: its entry in the event queue, and for a delete also the tombstone itself.
     pub(super) fn event_bytes(&self) -> usize {
         size_of::<Version>() + if self.is_deleted() { self.memory_bytes() } else { 0 }
     }
@@ -265,8 +264,8 @@ impl Version {
     }
 
     fn key_start(&self) -> usize {
-        let past = if self.has(IS_OVERWRITE) { size_of::<[u64; 2]>() } else { 0 };
-        past + if self.has(HAS_LEASE) { size_of::<i64>() } else { 0 }
+        let overwrite_field_bytes = if self.has(IS_OVERWRITE) { size_of::<[u64; 2]>() } else { 0 };
+        overwrite_field_bytes + if self.has(HAS_LEASE) { size_of::<i64>() } else { 0 }
     }
 }
 
@@ -437,13 +436,13 @@ mod tests {
             key in proptest::collection::vec(any::<u8>(), 1..40),
             value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..2 * MIN_SHARED_BYTES)),
             revision in 1u64..1 << 48,
-            past in proptest::option::of((1u64..1 << 48, 1u64..u64::MAX)),
+            overwrite_field_bytes in proptest::option::of((1u64..1 << 48, 1u64..u64::MAX)),
             lease: i64,
         ) {
-            let (created, writes) = match (past, &value) {
+            let (created, writes) = match (overwrite_field_bytes, &value) {
                 (_, None) => (0, 0),
                 (None, Some(_)) => (revision, 1),
-                (Some(past), Some(_)) => past,
+                (Some(overwrite_field_bytes), Some(_)) => overwrite_field_bytes,
             };
             let item = VersionFields {
                 key: &key,

@@ -4,12 +4,9 @@
 //! The count differs between members, because each frees old versions at its own pace. It may
 //! therefore decide when a command or a read pauses, but never what it returns.
 //!
-//! The log contains requests, not their effects, so one expensive request would stall all members
-//! at once, and again on every replay. To prevent that, iterators and comparisons charge this
-//! meter, and apply pauses when its budget is used up, even within the compares, reads and deletes
-//! of a transaction. Readers see the last complete revision in the meantime. Reads outside the log
-//! pause in the same way, and a stream frees a large state over several time slices.
-//! `service/tests/cost.rs` compares the meter with the work actually done.
+//! The log contains requests, not their effects, so one expensive request would stall all members at once, and again on every replay. To prevent that, iterators and comparisons *charge* this meter, which means that they add their cost to its total. The caller passes the total at which to pause as `pause_at`. A command then pauses even within the compares, reads and deletes of a transaction. Readers see the last complete revision in the meantime.
+//!
+//! Reads outside the log pause in the same way, and a client's stream also frees a large state in several steps. `service/tests/cost.rs` compares the meter with the work actually done.
 //!
 //! A few steps cannot pause, and are bounded by size limits instead: decoding a request, encoding
 //! the response to a transaction or a list of leases, and checking permissions

@@ -1,8 +1,9 @@
 //! Adds new versions to the store's indexes, and moves the versions that they replace to the
 //! history.
 //!
-//! A write hashes its key once, and looks it up once in the table of newest versions. An overwrite
-//! reuses the hash for the table of replaced versions.
+//! A *version* is one value of a key, or a *tombstone* that records its delete. Each new version goes into the hash table of newest versions, the sorted index, and the *event queue*, which lists all versions in revision order. The version that it replaces moves to a second hash table, where it is part of the *history*.
+//!
+//! A write hashes its key once, and looks it up once in the table of newest versions. An overwrite reuses the hash for the table of replaced versions.
 
 use hashbrown::hash_table::Entry;
 
@@ -32,12 +33,13 @@ impl Store {
             if let Entry::Occupied(occupied) = &entry { Some(occupied.get()) } else { None };
         let current = newest.and_then(|newest| self.older.version_at(newest, self.revision));
 
-        // Snapshots of the first format store no write count or create revision. Every put in that
-        // format counts as a create, so that all members agree.
-        let is_counted = self.format > StoreFormat::FIRST;
-        let (created, writes) = match current.filter(|_| is_counted).map(Version::fields) {
-            Some(current) => (current.created, current.writes + 1),
-            None => (at, 1),
+        // Snapshots of the first store format have no write count or create revision, so a member that has loaded one cannot know them. Every put in that format therefore counts as a create, so that all members agree.
+        let (created, writes) = match current {
+            Some(current) if self.format > StoreFormat::FIRST => {
+                let current = current.fields();
+                (current.created, current.writes + 1)
+            }
+            _ => (at, 1),
         };
         let item = VersionFields { key, value: Some(value), revision: at, created, writes, lease };
         let version = Version::new(&item);
@@ -73,8 +75,8 @@ impl Store {
         if let Some(changes) = &mut self.changes {
             olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
         }
-        if let Some(order) = self.sorted_index_mut() {
-            order.delete_all(&olds, deletes);
+        if let Some(sorted) = self.sorted_index_mut() {
+            sorted.delete_all(&olds, deletes);
         }
 
         olds.iter().for_each(|old| self.leases.detach(old));
@@ -99,11 +101,13 @@ impl Store {
             changes.push(old.as_ref(), &version);
         }
         self.sizes.add(&version);
-        old.iter().for_each(|old| self.leases.detach(old));
+        if let Some(old) = &old {
+            self.leases.detach(old);
+        }
         self.leases.attach(&version);
         match (old, self.sorted_index_mut()) {
             (Some(old), _) => self.move_to_history(hash, old, Some(version)),
-            (None, Some(order)) => order.insert(version),
+            (None, Some(sorted)) => sorted.insert(version),
             (None, None) => {}
         }
     }
@@ -125,7 +129,7 @@ impl Store {
         };
         let replacement = self.sorted_index.get_mut().zip(new);
         let hint =
-            replacement.map_or(last_hint, |(order, new)| order.replace(&old, new, last_hint));
+            replacement.map_or(last_hint, |(sorted, new)| sorted.replace(&old, new, last_hint));
         match entry {
             Entry::Occupied(older) => older.into_mut().push(old, hint),
             Entry::Vacant(vacant) => drop(vacant.insert(OlderVersions::One(old, hint))),

@@ -18,14 +18,18 @@ pub(super) type DirEntryKey = (u64, DirEntryName);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DirEntryName {
+    /// The name of one of the files that storage keeps in a data directory.
     Storage(FileName),
+    /// The name of any other file, or of a directory.
     Other(String),
 }
 
 /// All directory entries, each mapped to the inode number of its file or subdirectory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DirTree {
+    /// The entries that a running process sees.
     pub(super) live: BTreeMap<DirEntryKey, u64>,
+    /// The entries that are sure to survive a power loss.
     durable: BTreeMap<DirEntryKey, u64>,
     /// The changes that are not durable yet, oldest first.
     pending: Vec<DirEntryChange>,
@@ -58,6 +62,7 @@ impl DirTree {
     }
 
     pub(super) fn names_in(&self, dir: u64) -> impl Iterator<Item = &DirEntryName> {
+        // `FileName::Identity` sorts before every other name.
         let from_first = self.live.range((dir, DirEntryName::Storage(FileName::Identity))..);
         from_first.map_while(move |((parent, name), _)| (*parent == dir).then_some(name))
     }
@@ -85,7 +90,7 @@ impl DirTree {
         let mut keys = BTreeSet::new();
         let mut to_sync = Vec::new();
         for change in std::mem::take(&mut self.pending).into_iter().rev() {
-            if change.keys().any(|key| key.0 == dir || keys.contains(key)) {
+            if change.keys().any(|key @ (parent, _)| *parent == dir || keys.contains(key)) {
                 keys.extend(change.keys().cloned());
                 to_sync.push(change);
             } else {
@@ -93,7 +98,9 @@ impl DirTree {
             }
         }
         self.pending.reverse();
-        to_sync.into_iter().rev().for_each(|change| self.apply_durably(change));
+        for change in to_sync.into_iter().rev() {
+            self.apply_durably(change);
+        }
     }
 
     /// Simulates a power loss: a random subset of the pending changes survives. Without `prng`,
@@ -118,9 +125,10 @@ impl DirTree {
     /// numbers that are still reachable.
     pub(super) fn prune(&mut self) -> BTreeSet<u64> {
         let mut reachable = BTreeSet::from([ROOT]);
-        let mut count = 0;
+        let mut known_count = 0;
         // Repeat until a pass finds nothing new.
-        while std::mem::replace(&mut count, reachable.len()) < reachable.len() {
+        while known_count < reachable.len() {
+            known_count = reachable.len();
             let pending =
                 self.pending.iter().filter_map(|change| Some((change.to.as_ref()?, &change.inode)));
             for ((dir, _), inode) in self.live.iter().chain(&self.durable).chain(pending) {
@@ -130,12 +138,13 @@ impl DirTree {
             }
         }
 
-        self.live.retain(|key, _| reachable.contains(&key.0));
-        self.durable.retain(|key, _| reachable.contains(&key.0));
-        self.pending.retain(|change| change.keys().any(|key| reachable.contains(&key.0)));
+        self.live.retain(|(dir, _), _| reachable.contains(dir));
+        self.durable.retain(|(dir, _), _| reachable.contains(dir));
+        self.pending.retain(|change| change.keys().any(|(dir, _)| reachable.contains(dir)));
         reachable
     }
 
+    /// Applies a change to the durable entries. A rename removes its old name only if that name durably refers to the renamed file, which is not the case if an earlier change was lost.
     fn apply_durably(&mut self, DirEntryChange { from, to, inode }: DirEntryChange) {
         if let Some(from) = from
             && (to.is_none() || self.durable.get(&from) == Some(&inode))

@@ -59,8 +59,9 @@ pub struct ReplacedWrite {
     pub file: FileName,
     /// The offset of the write.
     pub offset: u64,
-    /// The offset of the first new byte.
+    /// The offset of the first new byte. The write repeated the durable bytes from `offset` up to here, to fill its first block.
     pub start: u64,
+    /// The previous contents of each block that the write covers.
     before: Vec<OldBlock>,
 }
 
@@ -75,8 +76,7 @@ struct FileContents {
     /// The durable bytes of each block that has unsynced writes, by block number. All other blocks
     /// are durable up to `durable_len_bytes`.
     before: BTreeMap<usize, OldBlock>,
-    /// A test has corrupted the file. This disables the check that rewrites leave durable bytes
-    /// unchanged, because a rewrite may undo the corruption.
+    /// True if a test has corrupted the file. `write` normally asserts that the durable bytes which a write repeats are unchanged. It skips that check for such a file, because the write may replace corrupted bytes with correct ones.
     is_corrupt: bool,
 }
 

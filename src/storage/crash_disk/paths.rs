@@ -80,6 +80,7 @@ impl CrashDisk {
         Ok(number)
     }
 
+    /// Returns the key for a new entry at `path`. Fails unless the parent is an existing directory.
     fn new_entry_key(&self, path: &str) -> io::Result<DirEntryKey> {
         self.dir_inode(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
         self.names.entry_key(path)

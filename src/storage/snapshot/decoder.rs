@@ -1,4 +1,6 @@
 //! Decodes a snapshot file, and verifies its checksums while doing so.
+//!
+//! The file is a sequence of checksummed *frames*, whose layout the parent module shows. Each frame decodes to one [`SnapshotPart`]. An *item* is one version of a key. The last frame, the *footer*, states how many items and other objects the file holds.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -29,9 +31,9 @@ pub struct SnapshotDecoder {
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
     item_count: u64,
-    /// What the footer counts besides key versions: each lease, and each frame of users, claims or
-    /// other sections.
+    /// The number of objects so far that the footer's total includes besides key versions: one per lease, and one per frame of users, lock claims or other sections.
     other_count: u64,
+    /// True once the footer has been read.
     finished: bool,
 }
 
@@ -57,7 +59,7 @@ pub enum SnapshotPart {
     Leases(Vec<Lease>),
     /// A batch of users and roles.
     Auth(AuthSnapshotPart),
-    /// A batch of lock claims.
+    /// A batch of lock claims, which track the `Lock` and `Campaign` calls that rely on each lock key.
     Claims(ClaimSnapshotPart),
     /// Quotas, owners of leases, or the summary of the compacted deletes.
     Section(SnapshotSection),
@@ -267,8 +269,8 @@ impl SnapshotDecoder {
         let part = match frame.kind {
             FrameKind::Header => self.read_header(frame, malformed)?,
             FrameKind::Items => {
-                let items = if self.version == FIRST_VERSION { read_v1_items } else { read_items };
-                let items = items(frame).ok_or(malformed)?;
+                let read = if self.version == FIRST_VERSION { read_v1_items } else { read_items };
+                let items = read(frame).ok_or(malformed)?;
                 self.item_count += items.len() as u64;
                 SnapshotPart::Items(items)
             }
@@ -291,6 +293,7 @@ impl SnapshotDecoder {
             }
             FrameKind::Section => {
                 let part = SnapshotSection::decode(&frame.payload).ok_or(malformed)?;
+                // The quotas must precede all key versions.
                 if matches!(part, SnapshotSection::Quotas(_)) && self.item_count > 0 {
                     return Err(malformed);
                 }
@@ -317,8 +320,9 @@ impl SnapshotDecoder {
     /// # Errors
     /// Returns an error if bytes are missing at the end, or if there are too many.
     pub fn finish(self) -> Result<SnapshotSummary, SnapshotError> {
-        let (true, Some((cluster, meta))) = (self.finished, self.header) else {
-            return Err(SnapshotError::Unfinished { frames: self.frames.number() });
+        let (cluster, meta) = match self.header {
+            Some(header) if self.finished => header,
+            _ => return Err(SnapshotError::Unfinished { frames: self.frames.number() }),
         };
         if self.frames.has_more() {
             return Err(SnapshotError::Trailing);

@@ -1,5 +1,6 @@
-//! Encodes a store's key versions, leases, users and other state into the frames of a snapshot
-//! file.
+//! Encodes a store's key versions, leases, users and other state into a snapshot file.
+//!
+//! The file is a sequence of checksummed *frames*, whose layout the parent module shows. An *item* is one version of a key. Items are collected in an open frame until it is full. Every other kind of data gets its own frame at once.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -26,6 +27,7 @@ pub struct SnapshotEncoder {
     /// The frame to which items are currently being added.
     frame: BytesMut,
     frame_item_count: u32,
+    /// The total that the footer will state: one per key version, per lease, and per frame of users, lock claims or other sections.
     item_count: u64,
 }
 
@@ -127,15 +129,14 @@ impl SnapshotEncoder {
         self.with_header(frame)
     }
 
-    /// Adds lock claims, which must follow all key versions. Returns a chunk of the file.
+    /// Adds lock claims, which track the calls that rely on each lock key. They must follow all key versions. Returns a chunk of the file.
     #[must_use]
     pub fn push_claims(&mut self, part: &ClaimSnapshotPart) -> Bytes {
         self.item_count += 1;
         self.write_after_items(FrameKind::Claims, 1, &part.encode_to_vec())
     }
 
-    /// Adds a section, and returns a chunk of the file. Returns `None` and drops the section if
-    /// this snapshot version predates sections.
+    /// Adds a section (quotas, owners of leases, or the summary of compacted deletes), and returns a chunk of the file. Returns `None` and drops the section if this snapshot version predates sections.
     #[must_use]
     pub fn push_section(&mut self, part: &SnapshotSection) -> Option<Bytes> {
         if self.version < FIRST_VERSION + u32::from(StoreFormat::QUOTAS.0) {

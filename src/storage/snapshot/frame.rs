@@ -1,5 +1,6 @@
-//! Reads and writes the checksummed frames that a snapshot file consists of. The parent module
-//! shows their layout.
+//! Reads and writes the checksummed frames that a snapshot file consists of.
+//!
+//! A frame is a header, a payload, and zeros up to the next multiple of 4 KiB. The header consists of six little-endian u32s: the checksum, a magic number, the kind, the frame's number, the payload's length, and a count. Each checksum continues from that of the previous frame, so a frame is valid only at its place in its own file. The parent module describes the payloads.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -13,12 +14,13 @@ pub const MAX_FRAME_BYTES: usize = 9 << 20;
 /// The maximum size of a snapshot's first frame, the header.
 pub(in crate::storage) const MAX_HEADER_BYTES: usize = 2 << 20;
 
-/// The payload size at which a frame of items is closed.
+/// The payload size at which a frame of key versions is full, and the next frame begins.
 pub(super) const FULL_PAYLOAD_BYTES: usize = 256 << 10;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 24;
 const MAGIC: u32 = 0x6e73_6b6d; // "mksn"
 
+// A nearly full frame must still fit the largest key version and its padding.
 const _: () = assert!(
     FRAME_HEADER_BYTES
         + FULL_PAYLOAD_BYTES
@@ -44,8 +46,7 @@ pub(super) enum FrameKind {
 #[derive(Debug)]
 pub(super) struct SnapshotFrame {
     pub(super) kind: FrameKind,
-    /// The number of items or leases in the frame. In the header frame, the number of keys in the
-    /// snapshot.
+    /// The number of key versions or leases in the frame. In the header frame, the number of keys in the snapshot.
     pub(super) count: u32,
     pub(super) payload: Bytes,
 }
@@ -172,9 +173,10 @@ impl SnapshotFrameReader {
         if self.peek(padded).is_none() {
             return Ok(None);
         }
-        let frame = match self.buffer.is_empty() {
-            true => self.chunk.split_to(padded),
-            false => self.buffer.split_to(padded).freeze(),
+        let frame = if self.buffer.is_empty() {
+            self.chunk.split_to(padded)
+        } else {
+            self.buffer.split_to(padded).freeze()
         };
 
         let is_padding_zero = frame[len..].iter().all(|byte| *byte == 0);

@@ -1,9 +1,7 @@
 //! Defines the snapshot file, which holds the whole store at one log index. It is written once, and
 //! sent to peers unchanged.
 //!
-//! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header,
-//! any number of frames of users, leases, items (key versions), lock claims and other sections, and
-//! one footer.
+//! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header, any number of frames of users, leases, items, lock claims and other sections, and one footer. An *item* is one version of a key. *Lock claims* track the `Lock` and `Campaign` calls that rely on each lock key. The *owner* of a lease is the user who granted it.
 //!
 //! ```text
 //!  0        4       8      12       16       20      24

@@ -1,5 +1,4 @@
-//! Encodes a block, the unit in which the log is written: a header that ties the block to its
-//! position, followed by entry records as the leader encoded them.
+//! Encodes a block, the unit in which the log is written: a header that ties the block to its position, followed by *records*. A record is one log entry in the encoding that the leader gave it. Blocks are stored in *segments*, the files of the log.
 //!
 //! ```text
 //!  0       4      8          16           24       28     32
@@ -12,8 +11,7 @@
 //! A block begins at the next multiple of [`ALIGN_BYTES`] after the one before it. It need not be
 //! aligned to the disk's own blocks of 4 KiB.
 //!
-//! Each record carries the leader's checksum, but that checksum is also correct in a stale copy of
-//! the record. The header therefore ties the records to this block. `tags` is a checksum over the
+//! Each record carries the leader's checksum. That checksum is also correct for an old record that is left over in a reused file or from a torn write, so it cannot prove that the record belongs to this block. The header provides that proof. `tags` is a checksum over the
 //! first eight bytes of each record (its own checksum and its length), and `crc32` covers the
 //! block's [`BlockPosition`] and the header from byte 4 on. A block is thus invalid if it was
 //! written by another server, for another segment or offset, or with other records. Including the
@@ -41,8 +39,7 @@ pub(super) const MAX_BLOCK_BYTES: usize = MAX_ENTRY_BYTES + BLOCK_BYTES;
 
 pub(super) const KIND_ENTRIES: u32 = 0x6e65_6b6d; // "mken"
 pub(super) const KIND_RESTART: u32 = 0x6572_6b6d; // "mkre"
-/// The number of leading bytes of each record that the header's `tags` checksum covers: the
-/// record's own checksum and its length.
+/// The number of leading bytes of each encoded entry (record) that the header's `tags` checksum covers: the entry's own checksum and its length.
 const TAG_BYTES: usize = 8;
 
 /// The position of a block, which is unique among all servers and segments.
@@ -59,13 +56,15 @@ pub(super) struct BlockPosition {
 pub(super) struct BlockHeader {
     /// The sequence number of the block. These numbers are consecutive across segments.
     pub(super) sequence: u64,
-    /// The index before the first record, or the snapshot's index for a restart.
+    /// The index before the block's first entry. In a block that restarts the log after a snapshot, it is the snapshot's index.
     pub(super) base: Index,
     /// The size of the header, which depends on the version of the segment.
     pub(super) header_bytes: usize,
+    /// The size of the records after the header.
     pub(super) length_bytes: u32,
     /// A checksum over the first bytes of each record, which ties the records to this header.
     pub(super) tags: u32,
+    /// [`KIND_ENTRIES`] or [`KIND_RESTART`].
     pub(super) kind: u32,
 }
 

@@ -6,8 +6,9 @@
 //!           '-- extent from 1 -----+-- from 68 ----'
 //! ```
 //!
-//! An extent is a run of blocks in one segment, in which no block replaces earlier entries. Its
-//! valid entries end where those of the next extent begin.
+//! A *segment* is a file of the log, and a *block* is a batch of entries in it. The drawing shows five blocks with the indexes of their entries. A block may replace earlier entries, when a follower's log conflicts with the leader's.
+//!
+//! An *extent* is a run of blocks in one segment, in which no block replaces earlier entries. Its valid entries end where those of the next extent begin.
 
 use std::collections::VecDeque;
 
@@ -19,8 +20,7 @@ use super::replay::{align, decode_header};
 use crate::storage::op::FileName;
 use crate::types::{Entry, Index};
 
-/// An extent stops growing at this fraction of a segment. That bounds the size of a read, because
-/// an extent is read as a whole.
+/// An extent (a run of blocks that is read as a whole) stops growing once its size reaches the segment's size divided by this number. That bounds the size of a read.
 const EXTENTS_PER_SEGMENT: u64 = 32;
 
 /// The extents of a log, in ascending order of their entries' indexes.
@@ -102,11 +102,12 @@ impl LogExtent {
     pub(in crate::storage) fn entries(&self, bytes: &Bytes) -> Vec<Entry> {
         let mut position = self.position;
         let mut wanted = Vec::new();
-        while let rest =
-            bytes.slice(bytes.len().min((position.offset - self.position.offset) as usize)..)
-            && let Some(block) = decode_header(self.version, position, &rest)
-            && let Some(BlockContent::Entries(entries)) = block.content(&rest)
-        {
+        loop {
+            let block_start = (position.offset - self.position.offset) as usize;
+            let rest = bytes.slice(bytes.len().min(block_start)..);
+            let Some(block) = decode_header(self.version, position, &rest) else { break };
+            let Some(BlockContent::Entries(entries)) = block.content(&rest) else { break };
+
             let is_wanted = |entry: &Entry| (self.first..=self.last).contains(&entry.index());
             wanted.extend(entries.into_iter().filter(is_wanted));
             position.offset = align(self.version, position.offset + block.len_bytes() as u64);

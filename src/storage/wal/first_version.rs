@@ -9,11 +9,9 @@
 //! ```
 //!
 //! Each block begins at a multiple of 4 KiB. `crc32` covers the server's id and the header from
-//! byte 4 on. The records and `tags` are those of [`block`](super::block).
+//! byte 4 on. The encoded entries that follow the header, and the `tags` checksum over their first bytes, are the same as in the current layout of a [`block`](super::block).
 //!
-//! Old segments are not converted. Recovery continues the log in a new segment, in the same
-//! crash-safe way as when a segment is full. Snapshots later retire the old segments like any
-//! others.
+//! Old segments (log files) are not converted. Recovery continues the log in a new segment, in the same crash-safe way as when a segment is full. The old segments are removed like any others, once a snapshot covers them.
 
 use super::block::{BlockHeader, BlockPosition, KIND_ENTRIES, KIND_RESTART};
 use crate::types::{Index, NodeId};

@@ -1,5 +1,4 @@
-//! The write-ahead log: stores Raft's log on disk as segment files that consist of blocks. The log
-//! is appended to, verified at startup, read in [extents](extent), and truncated from the front.
+//! The write-ahead log: stores Raft's log on disk as *segment* files that consist of *blocks*, which are checksummed batches of entries. The log is appended to, verified at startup, read in [extents](extent) (runs of consecutive blocks), and truncated from the front.
 //!
 //! ```text
 //!  wal-07                            wal-08 (being written)                 spare-3
@@ -84,7 +83,7 @@ pub const SEGMENT_BYTES: u64 = 32 << 20;
 /// The longest segment that recovery reads, in bytes. It bounds the size of one allocation.
 const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 
-/// The lower bound for the size limit of the pool of spare segments.
+/// The pool of spare files may always hold this many, however small its configured budget is.
 const MIN_SPARES: usize = 4;
 
 const _: () = assert!(MAX_BLOCK_BYTES as u64 + BLOCK_BYTES as u64 <= SEGMENT_BYTES);
@@ -96,8 +95,7 @@ const _: () = assert!(block::HEADER_BYTES + ALIGN_BYTES <= LOG_HEADER_BYTES);
 #[derive(Debug)]
 pub(super) struct WriteAheadLog {
     node: NodeId,
-    /// The header of the last segment. New segments get the same version, but at least
-    /// [`PACKED_VERSION`].
+    /// The header of the last segment. A new segment inherits its version, but gets at least [`PACKED_VERSION`], because the older layout is never written.
     header: SegmentHeader,
     /// The length of new segments.
     segment_bytes: u64,
@@ -129,7 +127,7 @@ struct LogSegment {
     end_bytes: u64,
 }
 
-/// Identifies the last block of a log, for comparison with the end mark.
+/// Identifies the last block of a log. The end mark file stores this, so that recovery can detect a log that has lost its end.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastBlock {
     pub(super) sequence: u64,
@@ -286,11 +284,9 @@ impl WriteAheadLog {
         self.retire(self.segments.len() - 1, ops);
     }
 
-    /// Retires the segments that hold only entries before `first_retained`.
+    /// Removes from the log the segments that hold only entries before `first_retained`.
     pub(super) fn truncate_before(&mut self, first_retained: Index, ops: &mut Vec<DiskOp>) {
-        // Keep the newest segment that starts at or before `first_retained`, and all later ones.
-        // The segments before it are not needed, because its first block replaces any of their
-        // entries from that index on.
+        // Keep the newest segment that starts at or before `first_retained`, and all later ones. Earlier segments may also hold entries from `first_retained` on, but those are obsolete: the first block of the kept segment has replaced them.
         let first_needed = self
             .segments
             .iter()
@@ -391,8 +387,7 @@ impl WriteAheadLog {
         self.spares.is_disk_full = false;
     }
 
-    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the
-    /// creation.
+    /// Records that the disk is too full to create the spare segment. The caller keeps retrying the creation.
     pub(super) fn spare_failed_disk_full(&mut self) {
         self.spares.is_disk_full = true;
     }
@@ -517,7 +512,7 @@ impl WriteAheadLog {
     fn retire(&mut self, count: usize, ops: &mut Vec<DiskOp>) {
         assert!(count < self.segments.len(), "the segment being written is never retired");
         for segment in self.segments.drain(..count) {
-            // Never reuse the file of a corrupt segment, because its sectors may be bad.
+            // Never reuse the file of a corrupt segment, because its sectors may be bad. Only the newest corrupt segment is remembered, so treat all older ones as corrupt too.
             let is_corrupt = Some(segment.id) <= self.corrupt_segment;
             let reusable = segment.file_bytes == self.segment_bytes && !is_corrupt;
             self.spares.retire(FileName::Segment(segment.id), reusable, ops);
@@ -553,8 +548,7 @@ impl SparePool {
         number
     }
 
-    /// Renames a retired segment to a spare, or deletes it if it is not reusable or the pool is
-    /// full.
+    /// Renames the file of a segment that has left the log to a spare, or deletes it if it is not reusable or the pool is full.
     fn retire(&mut self, from: FileName, reusable: bool, ops: &mut Vec<DiskOp>) {
         if reusable && self.ready.len() < self.limit {
             let number = self.take_number();

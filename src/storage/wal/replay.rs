@@ -1,5 +1,7 @@
 //! Reads the log at startup, and distinguishes blocks that a crash has torn from corrupt ones.
 //!
+//! The log consists of *segment* files, which hold consecutively numbered *blocks* of entries. A segment is *retired* when a snapshot covers it: its file is deleted, or kept as a *spare* for a later segment.
+//!
 //! An append makes each block durable before it begins the next, and all blocks of a segment are
 //! durable before the next segment gets its name. A crash can therefore tear a block only if
 //! nothing durable follows it. Such a block was never acknowledged, and replay ends there. Any
@@ -22,6 +24,8 @@
 //!  broken, another one| out of order       | out of order      | out of order    | out of order
 //!  none               | end of log         | lost block        | end of segment  | lost block
 //! ```
+//!
+//! The rows say what is found at the offset, and whether it has the next sequence number. The columns say what follows it. "Replay" applies the block, "end" stops reading without an error, and the other outcomes are errors.
 //!
 //! The search for a header "after it" begins right after the start of a broken block, not at the
 //! end that its header states. A valid header within that range means that shorter blocks were
@@ -84,8 +88,7 @@ pub(in crate::storage) fn replay(
 
     let first = &reader.segments[0];
     if reader.base.is_none() && first.id != SegmentId(1) {
-        // The log has no block, and does not start at segment 1. A segment is retired only once a
-        // later one has a block, so the previous segment must have been lost.
+        // The log has no block, and does not start at segment 1. A segment is removed only once a later one has a block, so the previous segment must have been lost.
         let file = FileName::Segment(SegmentId(first.id.0 - 1));
         return Err(RecoveryError::Missing { file });
     }
@@ -123,8 +126,7 @@ pub(in crate::storage) fn replay(
     Ok(ReplayedLog { wal, base, entries, torn, version, repairs })
 }
 
-/// Returns the ids of the log's segments in order, and the ids of leftover segments that were being
-/// retired.
+/// Returns the ids of the log's segments in order, and the ids of leftover segments whose removal from the log (retirement) a crash has interrupted.
 ///
 /// Segments are retired from the front, but a crash may persist any subset of those renames. The
 /// log therefore consists of the newest segment and those before it, back to the first gap in the
@@ -284,6 +286,7 @@ enum BlockValidity {
 enum FollowingData {
     Nothing,
     Block,
+    /// A later segment exists. `complete` is true if all blocks that precede it have been found.
     Segment { complete: bool },
 }
 
@@ -400,9 +403,7 @@ impl WalReader {
         };
         let in_order = block.is_none_or(|block| block.sequence == self.next_sequence);
 
-        // Search for later blocks from the start of a broken block, not from its end. Shorter
-        // blocks may have overwritten it, and if the drive lost the first of those writes, the long
-        // block's header shows up again.
+        // Search for later blocks from the start of a broken block, not from its end. Shorter blocks may have been written over a torn long one. If the drive then lost the first of those writes, the long block's header is back, and acknowledged blocks lie within the range that it claims.
         let next_offset = self.position + ALIGN_BYTES as u64;
         let follows = match ends_before {
             Some(sequence) => FollowingData::Segment { complete: sequence == self.next_sequence },
@@ -439,9 +440,10 @@ impl WalReader {
                 LogExtent { position, version, end_bytes: self.position, first, last: self.last() };
             self.extents.push(extent, file_bytes);
         } else {
+            // A restart block: the log continues after a snapshot, without the earlier entries.
             self.base = Some(block.base);
-            self.entries = <_>::default();
-            self.extents = <_>::default();
+            self.entries = StoredLogSummary::default();
+            self.extents = ExtentIndex::default();
         }
 
         let segment = self.segments.last_mut().expect("a segment is being read");

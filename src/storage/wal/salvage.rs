@@ -1,5 +1,7 @@
 //! Finds the intact blocks of a corrupt log.
 //!
+//! The log consists of *segment* files, which hold consecutively numbered *blocks* of entries. A *restart* block holds no entries, and states that the log continues after a snapshot.
+//!
 //! Normal replay stops at the first corruption. Salvage instead tries every offset of every
 //! segment, which works because each block's checksum can be verified on its own. A gap in the
 //! sequence numbers reveals a lost block.
@@ -87,7 +89,7 @@ impl IntactRun {
         Index(self.base.unwrap_or_default().0 + self.entries.len() as u64)
     }
 
-    /// Applies a block. Returns false if it would leave a gap.
+    /// Adds a block's entries to the run, where they replace any entries after `block_base`. A restart block empties the run instead. Returns false if the block would leave a gap.
     pub(super) fn apply(&mut self, block_base: Index, content: BlockContent) -> bool {
         match content {
             BlockContent::Restart => {

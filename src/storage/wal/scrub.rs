@@ -1,11 +1,10 @@
-//! Verifies the log segments of a running server, and removes corrupt ones in these steps:
+//! Verifies the log segments (files) of a running server, and removes corrupt ones in these steps:
 //!
 //! ```text
 //!   the log continues in a new segment ──> a snapshot covers the older ones ──> they are removed
 //! ```
 //!
-//! Replay requires a block in the oldest segment. If no entry is appended to the new segment, a
-//! restart block is written there instead.
+//! A segment is a header followed by numbered *blocks* of entries. Recovery takes the start of the log from the first block of the oldest segment, so the new segment needs a block before the older ones can be removed. If no entry is appended to it, a *restart* block is written there, which holds no entries and states that the log continues after the snapshot.
 
 use bytes::Bytes;
 
@@ -46,10 +45,10 @@ impl SegmentScan {
         }
     }
 
-    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more
-    /// follow, and `None` if it is corrupt.
+    /// Verifies the next chunk of the segment, and returns whether it was the last chunk. Returns `None` if verification fails, which means that the segment is corrupt.
     pub(in crate::storage) fn verify(&mut self, chunk: &Bytes) -> Option<bool> {
         let start = self.offset;
+        // All blocks are verified, so this chunk is the read that checks the file's length.
         if start >= self.end_bytes {
             return (chunk.len() == 1).then_some(true);
         }
@@ -57,7 +56,9 @@ impl SegmentScan {
         if self.next.is_none() {
             let header = SegmentHeader::decode(chunk).ok()?;
             let expected = (self.node, self.id, self.file_bytes);
-            ((header.node, header.id, header.file_bytes) == expected).then_some(())?;
+            if (header.node, header.id, header.file_bytes) != expected {
+                return None;
+            }
             self.next = Some((header.version, header.first_sequence));
             self.offset = BLOCK_BYTES as u64;
         }
@@ -73,10 +74,12 @@ impl SegmentScan {
             if block.is_none_or(|block| block.len_bytes() > rest.len()) {
                 let known_bytes = if is_first { self.block_bytes } else { 0 };
                 self.block_bytes = block.map_or(0, |block| block.len_bytes());
-                return (!is_first || self.block_bytes > known_bytes).then_some(false);
+                let can_read_more = !is_first || self.block_bytes > known_bytes;
+                return if can_read_more { Some(false) } else { None };
             }
 
             let (block, (version, sequence)) = block.zip(self.next)?;
+            // The block's entries must be intact, and it must have the expected sequence number.
             block.content(&rest).filter(|_| block.sequence == sequence)?;
             self.offset = align(version, self.offset + block.len_bytes() as u64);
             self.next = Some((version, sequence + 1));
@@ -117,8 +120,7 @@ impl WriteAheadLog {
         })
     }
 
-    /// Returns whether the segment is still part of the log. Once it is retired, its file may be
-    /// overwritten.
+    /// Returns whether the segment is still part of the log. Once it is not, its file may be reused and overwritten.
     pub(in crate::storage) fn contains_segment(&self, id: SegmentId) -> bool {
         id >= self.segments[0].id
     }
@@ -147,8 +149,7 @@ impl WriteAheadLog {
     pub(in crate::storage) fn repair(&mut self, snapshot: Index, ops: &mut Vec<DiskOp>) {
         let Some(corrupt) = self.corrupt_segment else { return };
         if corrupt == self.active().id {
-            // Move on to a new segment only once a spare is ready. Creating a file here could block
-            // the log on a full disk.
+            // Move on to a new segment only once a preallocated spare file is ready for it. Creating a file here could block the log on a full disk.
             if !self.spares.ready.is_empty() {
                 self.add_segment(corrupt.next(), ops);
             }

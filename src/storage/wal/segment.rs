@@ -1,4 +1,4 @@
-//! Encodes the header of a log segment, which occupies the first 4 KiB of the file.
+//! Encodes the header of a segment, which is one file of the log. The header occupies the first 4 KiB. It is followed by *blocks*, which are batches of entries with consecutive sequence numbers.
 //!
 //! ```text
 //!  0        4       8         12     16       24           32          40               48    4096
@@ -11,9 +11,9 @@
 //! The checksum covers bytes 4 to 48. The header is durable before the file gets its segment's
 //! name, so an invalid header always means corruption rather than an interrupted write.
 //!
-//! The header holds the sequence number of the first block rather than its first log index. If the
-//! server crashes between writing the header and the block, the next block has the same sequence
-//! number, but may start at another index.
+//! The header holds the sequence number of the first block rather than its first log index, because the index is not certain when the header is written. If the server crashes between writing the header and the block, the block that it writes after the restart has the same sequence number, but may start at another index.
+//!
+//! The segment version also reflects the *store format*, the version of the replicated data, which an upgrade entry in the log raises. See [`version_for`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -44,8 +44,7 @@ pub fn check_change(change: &AuthChange) -> Result<(), AuthError> {
 }
 
 impl AuthStore {
-    /// Applies a change to users or roles. Returns the number of users and permissions visited,
-    /// which the caller charges to the work meter.
+    /// Applies a change to users or roles. Returns the number of users and permissions visited, which the caller counts as the cost of applying the entry.
     pub(in crate::store) fn apply(&mut self, change: AuthChange) -> Result<usize, AuthError> {
         // Validate again: a faulty peer may have logged the change without checking it.
         check_change(&change)?;
@@ -82,6 +81,7 @@ impl AuthStore {
             AuthChange::SetPassword(AuthUser { name, password, .. }) => {
                 let user = self.cloned_user(&name)?;
                 let password = if user.no_password { Bytes::new() } else { password };
+                // The user gets a new id, because an id is the auth version at which the password was set.
                 self.set_user(AuthUser { id: new_version, password, ..user })?;
             }
             AuthChange::GrantRole(grant) => {

@@ -8,6 +8,8 @@
 //! store's revision. Each write in the log names its user, and every member checks the permission
 //! again when it applies the write. A write that is logged after the revocation of its permission
 //! is therefore rejected.
+//!
+//! Two counters track changes. The auth *revision* is the one that etcd reports to clients. The auth *version* is internal: it also counts enabling access control and setting the key that signs tokens. A user's id is the version at which its password was set.
 
 mod change;
 mod permissions;
@@ -196,8 +198,7 @@ impl AuthStore {
             auth.check_root_user().map_err(|error| format!("auth is on, but {error}"))?;
         }
 
-        // Snapshots omit a state with version 0. Count a change if etcd had any, even without
-        // users.
+        // Snapshots omit the auth state while its version is 0. So raise the version if etcd's state was ever changed, even if it has no users.
         auth.header.version += u64::from(revision > 1 || !auth.roles.is_empty());
         auth.header.is_enabled = is_enabled;
         auth.header.revision = revision;
@@ -238,9 +239,13 @@ impl AuthStore {
 
     /// Loads one part of the users and roles from a snapshot.
     pub(super) fn load(&mut self, mut part: AuthSnapshotPart) {
-        // Records that exceed the limits are skipped. Only a faulty member writes such a snapshot.
-        std::mem::take(&mut part.users).into_iter().for_each(|user| _ = self.set_user(user));
-        std::mem::take(&mut part.roles).into_iter().for_each(|role| _ = self.set_role(role));
+        // Users and roles that exceed the limits are skipped. Only a faulty member writes such a snapshot.
+        for user in std::mem::take(&mut part.users) {
+            _ = self.set_user(user);
+        }
+        for role in std::mem::take(&mut part.roles) {
+            _ = self.set_role(role);
+        }
         self.header = part;
     }
 

@@ -49,9 +49,9 @@ pub struct ReadableKeys(Option<PermittedRanges>);
 /// A cache of the merged ranges of users that have several roles.
 #[derive(Debug, Default)]
 pub(super) struct MergedRangeCache {
-    /// Keyed by user id and [`KeyAccess`].
+    /// The merged ranges, keyed by the user's id and by [`KeyAccess`] as a number.
     by_user: BTreeMap<(u64, usize), PermittedRanges>,
-    /// The number of cached ranges, plus one per entry.
+    /// The size of the cache: the total number of ranges in `by_user`, plus one per map entry.
     len: usize,
 }
 
@@ -204,6 +204,7 @@ impl<'a> UserPermissions<'a> {
         let Some(user) = self.restricted_user else { return Ok(()) };
         let is_allowed = self.auth.with_ranges(user, access, |ranges| {
             match ranges.end_of_range_containing(key) {
+                // `[0]` means no upper bound. The empty `range_end` of a single key always passes.
                 Some(PermittedEnd::Excluded(end)) => range_end != [0] && **end >= *range_end,
                 end => end.is_some(),
             }
@@ -233,8 +234,7 @@ impl<'a> UserPermissions<'a> {
         result.map_err(|_| denied.into_inner())
     }
 
-    /// Returns a copy of the ranges that the user may read, so that another executor can check
-    /// reads.
+    /// Returns a copy of the ranges that the user may read, so that a thread without access to the store can check reads.
     #[must_use]
     pub fn readable(self) -> ReadableKeys {
         ReadableKeys(
@@ -243,8 +243,7 @@ impl<'a> UserPermissions<'a> {
         )
     }
 
-    /// Checks that the user may put the key. The other keys of the put's lease need a separate
-    /// check.
+    /// Checks that the user may put the key. If the put names a lease, the user also needs write permission for the keys already attached to it, which the caller must check separately.
     pub fn check_put(self, put: &PutRequest) -> Result<(), AuthError> {
         self.check_write(&put.key, &[], put.prev_kv)
     }
@@ -320,8 +319,7 @@ impl<'a> UserPermissions<'a> {
 }
 
 impl Store {
-    /// Checks that `user` has the permission to put `key`, for a put that is logged as a command of
-    /// its own.
+    /// Checks that `user` has the permission to put `key`. This is for a plain put, which is logged without a surrounding transaction.
     pub(in crate::store) fn check_put_permission(
         &self,
         user: UserId,
@@ -343,6 +341,7 @@ impl Store {
         }
     }
 
+    /// Checks that `user` may apply `command`. Setting the key that signs tokens needs no permission, and administrative commands need the role `root`.
     fn check_user_permissions(&self, user: UserId, command: &Command) -> Result<(), AuthError> {
         if matches!(command, Command::Auth(change) if matches!(**change, AuthChange::SetTokenKey(_)))
         {
@@ -360,8 +359,7 @@ impl Store {
             }
             Command::Txn(txn) => permissions.check_txn(txn, &mut check_lease),
             Command::Claim(claim) => permissions.check_txn(&claim.txn(), &mut check_lease),
-            // An imported key may refer to a lease that does not exist. Granting that id would give
-            // the user control over the key, so its keys are checked too.
+            // A key imported from etcd may refer to a lease id that does not exist. A user who creates a lease with that id could delete the key by revoking it. So the user needs write permission for the keys that already refer to the id.
             Command::Lease(LeaseCommand::Grant { id, .. }) if self.lease(*id).is_none() => {
                 check_lease(*id)
             }

@@ -1,7 +1,6 @@
 //! Keeps a bounded summary of the deletes whose events have been freed.
 //!
-//! A watch may start below the compacted revision if it provably missed no event. A freed delete
-//! leaves no trace among the keys, so that check (`watch_resume.rs`) needs this summary.
+//! A watch may start below the compacted revision if it provably missed no event. Once a compacted delete is freed, the store has no trace of the deleted key. The check for missed events (`watch_resume.rs`) therefore needs this summary, which is a list of key ranges, each with the highest revision of a delete in it.
 //!
 //! ```text
 //!   deletes   a/1 at 7   a/2 at 9   a/5 at 8   b/x at 4
@@ -40,15 +39,14 @@ const MAX_KEY_BYTES: usize = 800 << 10;
 #[derive(Debug)]
 pub(in crate::store) struct DeleteSummary {
     max_ranges: usize,
+    /// The summary covers all freed deletes at or after this revision, and says nothing about earlier ones.
     pub(in crate::store) floor: Revision,
     ranges: Vec<DeletedRange>,
     /// The length of the prefix of `ranges` that is sorted and disjoint. The remaining ranges were
     /// added since the last merge.
     sorted_len: usize,
     key_bytes: usize,
-    /// The length of the shortest common prefix among the pairs of ranges that the last merge
-    /// joined. A new key that shares at least this much with the last range is joined to it
-    /// directly.
+    /// The length of the shortest common prefix among the pairs of ranges that the last merge joined. If a new key shares at least this many bytes with the last range, `add` extends that range instead of creating one.
     join_prefix_len: usize,
 }
 
@@ -56,9 +54,7 @@ impl Store {
     /// Removes the names of keys deleted at or before the compacted `revision` from the summary of
     /// deletes, and prevents them from being added later.
     pub(in crate::store) fn erase_deleted_key_names(&mut self, revision: Revision) {
-        // etcd's Go client resumes a watch that has had no events at the revision at which it was
-        // created. Keep `revision` itself covered if no key was deleted there, so that such a watch
-        // can still resume.
+        // etcd's Go client resumes a watch that has had no events at the revision at which it was created, which may be `revision`. If no key was deleted at `revision`, it has no names to erase. Keep it covered by the summary then, so that such a watch can still resume.
         let has_no_delete =
             revision == self.first_event() && !self.events_at(revision).any(Version::is_deleted);
         self.delete_summary.raise_floor(if has_no_delete { revision } else { revision.next() });
@@ -95,9 +91,7 @@ impl DeleteSummary {
         *self = DeleteSummary::new(self.max_ranges, floor);
     }
 
-    /// Drops the deletes before `floor`. The first or last key of a merged range may be the name of
-    /// such a delete, so all merged ranges are dropped too, and the floor rises above their
-    /// revisions.
+    /// Drops the deletes before revision `floor`, so that their keys' names are erased. A range of several keys may have such a name as its first or last key. All of those ranges are therefore dropped too, and the floor (the first revision covered) rises above their revisions.
     fn raise_floor(&mut self, floor: Revision) {
         if floor <= self.floor {
             return;
@@ -219,16 +213,17 @@ impl DeleteSummary {
         });
         let gaps = Vec::from_iter(gaps);
 
-        // Gaps are ordered by descending prefix length, so this is the last gap to close.
-        let widest = *gaps.clone().select_nth_unstable(last).1;
+        // A gap sorts lower the longer its common prefix is. Find the `count`-th lowest gap, and close all gaps up to it.
+        let widest @ (Reverse(prefix_len), _) = *gaps.clone().select_nth_unstable(last).1;
         let mut gaps = gaps.into_iter();
         self.ranges.dedup_by(|next, range| {
             gaps.next().is_some_and(|gap| gap <= widest) && join(range, next)
         });
-        self.join_prefix_len = widest.0.0;
+        self.join_prefix_len = prefix_len;
     }
 }
 
+/// Returns the last key of `range`, inclusive. A range of a single key leaves `last` empty.
 fn last_key(range: &DeletedRange) -> &[u8] {
     if range.last.is_empty() { &range.first } else { &range.last }
 }

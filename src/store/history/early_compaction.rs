@@ -1,9 +1,10 @@
 //! Compacts the history early during recovery, when it would not fit into memory, without changing
 //! the outcome of any log entry that is yet to be replayed.
 //!
-//! Only a transaction that reads at an explicit revision depends on the history (`planner.rs`). It
-//! fails if that revision is compacted. A range read is also charged for the keys that were deleted
-//! since the compaction, so dropping those deletes could change whether it is rejected.
+//! Only a transaction that reads at an explicit revision depends on the history (`planner.rs`), in two ways:
+//!
+//! - It fails if that revision is compacted.
+//! - It is rejected if its *charge*, the number of keys that it visits, exceeds a limit. The charge of a range read includes the keys that were deleted since the compaction. Compacting those deletes early could therefore accept a transaction that other members have rejected.
 
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -14,9 +15,7 @@ use crate::types::{Entry, Index, Revision};
 /// compacted before the log is replayed.
 #[derive(Debug, Default)]
 pub struct HistoricalReads {
-    /// The log index and the revision of each read whose revision is lower than that of all later
-    /// reads. Both ascend, so the first element after an index has the oldest revision still
-    /// needed.
+    /// The log index and the revision of each read whose revision is lower than that of all later reads. Both numbers ascend. So for any log index, the first element after it has the oldest revision that the remaining entries read.
     floors: Vec<(Index, Revision)>,
     /// The index of the last entry that reads a range of keys at an explicit revision.
     last_range: Index,
@@ -26,7 +25,9 @@ impl HistoricalReads {
     /// Records the reads of the next log entry.
     pub fn push(&mut self, entry: &Entry) {
         for command in entry.commands().map_while(Result::ok) {
-            command.txn().into_iter().for_each(|txn| self.add(entry.index(), txn));
+            if let Some(txn) = command.txn() {
+                self.add(entry.index(), txn);
+            }
         }
     }
 
@@ -61,8 +62,7 @@ impl Store {
         let mut target = self.compaction_target(bytes).min(loaded.prev());
         target = floor.map_or(target, |(_, revision)| target.min(*revision));
 
-        // A pending range read is charged for the tombstones since the compaction, so stop before
-        // the first delete.
+        // A range read that is yet to be replayed counts the deletes since the compaction toward its transaction's cost limit. Compact only up to the first delete, so that this count does not change.
         if reads.last_range > applied {
             let mut dropped = self
                 .events_after(self.retention.compacted)

@@ -1,5 +1,7 @@
 //! Keeps the replaced versions of keys, measures the history, and frees it after a compaction.
 //!
+//! A *version* is one value of a key, or a *tombstone* that records its delete. The *history* has two parts: the versions that later writes have replaced, and the *event queue*, which lists all puts and deletes in revision order for watches. A *view* is a running read of the whole store at one revision, which may still need compacted versions.
+//!
 //! A compaction only raises the first readable revision. *Trimming* then frees the memory in small
 //! steps:
 //!
@@ -29,9 +31,7 @@ use crate::types::Revision;
 /// The number of newest events that are scanned before falling back to a binary search of the event
 /// queue.
 const RECENT_EVENTS: usize = 16;
-/// A full queue of versions below this length grows by moving to a new allocation instead of by
-/// `realloc`. A `realloc` looks up the old allocation in the allocator's tables, which costs two
-/// cache misses that cannot be prefetched.
+/// A full queue of versions below this length grows by moving to a new allocation, instead of being reallocated in place. Reallocating looks up the old allocation in the allocator's tables, which costs two cache misses that cannot be prefetched.
 const MIN_REALLOC_LEN: usize = 256;
 
 /// The replaced versions of one key, oldest first. There is always at least one.
@@ -169,8 +169,7 @@ impl Store {
     /// be more to free. The batch grows with the number of writes since the last call, so that
     /// trimming keeps up with any load.
     pub fn trim(&mut self) -> bool {
-        // While a snapshot is loading, the retention bounds still describe the previous state, so
-        // the invariants need not hold.
+        // While a snapshot is loading, `retention` still has the trim positions of the store's previous contents, so its invariants need not hold.
         if !self.is_loading {
             self.retention.assert_invariants(self.events.len());
         }
@@ -187,9 +186,10 @@ impl Store {
             {
                 self.prefetch_trim(first_kept);
             }
-            // Each step does the first of these that is possible: drop the oldest event, free the
-            // versions that a kept but compacted event replaced, or free a version left by a closed
-            // view.
+            // Each step does the first of these that is possible:
+            // 1. Drop the oldest event, if no reader needs it.
+            // 2. Free the versions that a compacted event has replaced, although the event itself is still needed.
+            // 3. Free a version that was set aside for a snapshot or backup that has ended.
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first_kept) {
                 self.free_trimmed_event(&event);
             } else if let Some(event) = self.events.get(self.retention.released_count)
@@ -217,10 +217,9 @@ impl Store {
         if compacted_bytes < max_bytes { needed.min(wanted) } else { needed }
     }
 
-    /// Lets trimming free the events of the latest revision, if that revision is compacted and has
-    /// only deletes. They are normally kept until a later revision is compacted. But their
-    /// tombstones can be as large as the deleted keys, and a full store accepts no write that would
-    /// create a later revision.
+    /// Allows [`trim`](Store::trim) to free the events of the latest revision, if that revision is compacted and has only deletes.
+    ///
+    /// Those events are normally kept until a later revision is compacted. But their tombstones can be as large as the deleted keys. A store that is full accepts no write that would create a later revision, so it would never get that memory back.
     pub fn discard_trailing_deletes(&mut self) {
         let has_events = self.events.back().is_some_and(|last| last.revision() == self.revision);
         if self.retention.compacted == self.revision && has_events && self.last_put < self.revision
@@ -261,7 +260,7 @@ impl Store {
         older.into_iter().flat_map(move |older| older.iter_from(revision)).chain(newest)
     }
 
-    /// Returns the events with a revision after `revision`, including those of a paused command.
+    /// Returns the events with a revision after `revision`, including those of a command that is only partly applied.
     pub(super) fn events_after(
         &self,
         revision: Revision,
@@ -310,8 +309,8 @@ impl Store {
             self.retention.version_freed(event, event.revision());
             self.counts.freed_versions += 1;
             self.newest.remove(self.newest.hash(key), key);
-            if let Some(order) = self.sorted_index_mut() {
-                order.remove(key);
+            if let Some(sorted) = self.sorted_index_mut() {
+                sorted.remove(key);
             }
         }
     }
@@ -327,7 +326,8 @@ impl Store {
             self.retention.version_freed(older.first(), replaced_at);
             self.counts.freed_versions += 1;
             let OlderVersions::Many(versions, hint) = older else {
-                return drop(self.older.remove(hash, key));
+                self.older.remove(hash, key);
+                return;
             };
             versions.pop_front();
             if versions.len() == 1 {

@@ -1,9 +1,8 @@
 //! Keeps the compacted versions that a running snapshot or backup has yet to read.
 //!
-//! A snapshot's view is long-lived, but needs few of the versions that are written while it is
-//! open. Pinning the whole history would waste memory. So the store trims as if the view did not
-//! exist, and hands over only the versions that the view still needs. Each is freed as soon as the
-//! view has read it.
+//! A snapshot or backup reads the store through a *view*: first the keys as they were at one revision, then the *events* (the puts and deletes) of a range of revisions. Meanwhile the store *trims* its history, which means that it frees compacted versions.
+//!
+//! Such a view is long-lived, but needs few of the versions that are written while it is open. Keeping the whole history for it would waste memory. So the store trims as if the view did not exist, and moves only the versions that the view still needs to this module, where they are *pinned*. Each is freed as soon as the view has read it.
 //!
 //! If a client downloads a backup slowly, these versions accumulate. A member that runs short of
 //! memory cancels the backup (`replica/capacity/memory.rs`).
@@ -16,8 +15,7 @@ use crate::store::lease::VersionByKey;
 use crate::store::{Store, Version};
 use crate::types::Revision;
 
-/// The read position of a snapshot or backup view, and the unread versions that the store has
-/// already trimmed.
+/// The read position of a snapshot or backup, and the compacted versions that the store has dropped before that reader got to them.
 #[derive(Debug, Default)]
 pub(in crate::store) struct PinnedVersions {
     /// The view returns the keys as they were at this revision.
@@ -26,9 +24,11 @@ pub(in crate::store) struct PinnedVersions {
     pub(in crate::store) history: Range<Revision>,
     /// The first unread key, or `None` after the last one.
     pub(in crate::store) next_key: Option<Vec<u8>>,
-    /// The sequence number of the first unread event.
+    /// The sequence number of the first unread event. The store numbers all its events consecutively.
     pub(in crate::store) next_event: u64,
+    /// The unread keys that the store has dropped, as they were at `revision`.
     pub(in crate::store) keys: BTreeSet<VersionByKey>,
+    /// The unread events that the store has dropped, oldest first.
     pub(in crate::store) events: BlockDeque<Version>,
     /// The memory that closing the view would free.
     pub(in crate::store) bytes: usize,
@@ -74,12 +74,17 @@ impl PinnedVersions {
 
     /// Takes the first kept key, unless it sorts after `limit`.
     pub(in crate::store) fn take_key(&mut self, limit: Option<&[u8]>) -> Option<Version> {
-        self.keys.first().filter(|first| limit.is_none_or(|limit| first.0.key() <= limit))?;
-        self.keys.pop_first().map(|key| key.0).inspect(|version| self.discount(version))
+        let VersionByKey(first) = self.keys.first()?;
+        if limit.is_some_and(|limit| first.key() > limit) {
+            return None;
+        }
+
+        let VersionByKey(version) = self.keys.pop_first()?;
+        self.discount(&version);
+        Some(version)
     }
 
-    /// Takes the first kept event. Its memory was only counted here if the store no longer has that
-    /// version.
+    /// Takes the first kept event. An event counts toward `bytes` only once the store has freed its version, so it is subtracted only in that case.
     pub(in crate::store) fn take_event(&mut self, store: &Store) -> Option<Version> {
         let event = self.events.pop_front_if(|_| true)?;
         let kept = store.version_from(event.key(), event.revision());
@@ -97,7 +102,7 @@ impl PinnedVersions {
     }
 }
 
-/// Frees one version left by a closed or cancelled view. Returns false if none is left.
+/// Frees one version that was kept for a snapshot or backup that has ended. Returns false if none is left.
 pub(in crate::store) fn free_one(abandoned: &mut Vec<PinnedVersions>) -> bool {
     let Some(last) = abandoned.last_mut() else { return false };
     if last.keys.pop_first().is_none() && last.events.pop_front_if(|_| true).is_none() {

@@ -1,8 +1,11 @@
 //! Tracks the state of the history: which revisions are readable, which ones readers have pinned,
 //! how much was freed, and how much memory the rest takes.
 //!
-//! This module only does the accounting. `history/mod.rs` frees the versions, within the limits
-//! that [`HistoryRetention`] computes.
+//! - The *history* consists of the queue of *events* (all puts and deletes, in revision order) and of the versions that they replaced. *Trimming* frees its compacted part.
+//! - A *pin* registers a reader, so that trimming keeps what that reader needs. Pins belong to *views* (paginated reads of the whole store), *holds* (explicit reservations of a revision), and range reads that have paused.
+//! - The views of snapshots and backups do not stop trimming. They are handed the versions that they have yet to read instead ([`PinnedVersions`]).
+//!
+//! This module only does the accounting. `history/mod.rs` frees the versions, within the limits that [`HistoryRetention`] computes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -11,7 +14,7 @@ use super::pinned_versions::PinnedVersions;
 use crate::store::{ReaderKind, Version, WatchedHistory};
 use crate::types::Revision;
 
-/// The size of the history is sampled whenever it has grown by `1 / MARK_PARTS`, which bounds the
+/// The size of the history is sampled whenever it has grown by `1 / SAMPLE_DIVISOR`, which bounds the
 /// error of size estimates.
 const SAMPLE_DIVISOR: usize = 64;
 
@@ -48,14 +51,15 @@ pub(in crate::store) struct HistoryRetention {
     /// Samples of `recorded_bytes`, each taken at the end of a revision, in ascending order.
     size_samples: VecDeque<(Revision, usize)>,
 
+    /// The history that watchers have yet to read, or `None` if there are no watchers.
     pub(in crate::store) watched: Option<WatchedHistory>,
-    /// The pins of all open views, holds and paused reads, by id.
+    /// The part of the history that each running reader needs, by the id of its pin.
     pub(in crate::store) pins: BTreeMap<u64, RevisionPin>,
+    /// The id of the most recent pin.
     last_pin: u64,
     /// For each snapshot or backup view, by pin id: the trimmed versions that it has yet to read.
     pub(in crate::store) pinned_versions: BTreeMap<u64, PinnedVersions>,
-    /// The pinned versions of views that were closed or cancelled. Trimming frees them
-    /// incrementally.
+    /// The versions that were kept for snapshots and backups that have since ended. `Store::trim` frees them incrementally.
     pub(in crate::store) abandoned: Vec<PinnedVersions>,
 }
 
@@ -97,9 +101,9 @@ impl HistoryRetention {
         self.compacted.max(self.discarded_before)
     }
 
-    /// Asserts that trimming has freed nothing that is still readable. No snapshot or log entry can
-    /// trigger these assertions, whatever revisions it contains: each trim position is derived from
-    /// its bound, and the bounds only rise.
+    /// Asserts that trimming has freed nothing that is still readable. `events` is the length of the event queue.
+    ///
+    /// Faulty input cannot trigger these assertions, whatever revisions a snapshot or log entry contains. Trimming only advances up to the compacted revision and the first event, and those two only rise.
     pub(super) fn assert_invariants(&self, events: usize) {
         assert!(self.released_count <= events, "each released event is in the queue");
         assert!(
@@ -161,7 +165,10 @@ impl HistoryRetention {
     pub(in crate::store) fn sample_size(&mut self, revision: Revision) {
         debug_assert!(!self.size_samples.is_empty(), "there is always a sample to compare with");
 
-        let since = |at: usize| self.recorded_bytes - self.size_samples[at].1;
+        let since = |at: usize| {
+            let (_, sampled_bytes) = self.size_samples[at];
+            self.recorded_bytes - sampled_bytes
+        };
         let step_bytes = if revision == self.compacted { 0 } else { since(0) / SAMPLE_DIVISOR };
         if since(self.size_samples.len() - 1) > step_bytes {
             self.size_samples.push_back((revision, self.recorded_bytes));
@@ -174,7 +181,8 @@ impl HistoryRetention {
     /// Returns the cumulative history size at the last sample at or before `revision`.
     pub(super) fn sampled_bytes(&self, revision: Revision) -> usize {
         let after = self.size_samples.partition_point(|(sampled, _)| *sampled <= revision);
-        self.size_samples[after.saturating_sub(1)].1
+        let (_, bytes) = self.size_samples[after.saturating_sub(1)];
+        bytes
     }
 
     /// Returns the first sampled revision at which the cumulative history size was at least
@@ -184,6 +192,7 @@ impl HistoryRetention {
         self.size_samples.get(first).map(|(revision, _)| *revision)
     }
 
+    /// Registers a reader's pin, and returns its id.
     pub(in crate::store) fn pin(&mut self, pin: RevisionPin) -> u64 {
         self.last_pin += 1;
         self.pins.insert(self.last_pin, pin);
@@ -195,9 +204,7 @@ impl HistoryRetention {
         self.abandoned.extend(self.pinned_versions.remove(&pin));
     }
 
-    /// Cancels the pins of reader kinds up to `max_kind` that retain at least `max_bytes` of
-    /// compacted history. `compacted_bytes` is the cumulative history size at the compacted
-    /// revision.
+    /// Cancels the readers that keep at least `max_bytes` of compacted history from being freed, by removing their pins. Readers whose kind sorts after `max_kind` are spared. `compacted_bytes` is the cumulative history size at the compacted revision.
     pub(in crate::store) fn cancel_views(
         &mut self,
         max_kind: ReaderKind,

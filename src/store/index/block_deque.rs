@@ -1,8 +1,7 @@
 //! A FIFO queue that is stored in fixed-size blocks, so that growing it never copies more than one
 //! block.
 //!
-//! Growing a single buffer of eight million events would block the executor for a tenth of a
-//! second, and would do so on all members at the same time.
+//! The store keeps its events (all puts and deletes) in such a queue. Growing a single buffer of eight million events would block the store's thread for a tenth of a second, and would do so on all members at the same time.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut, Range};
@@ -94,8 +93,11 @@ impl<T, S: Default> BlockDeque<T, S> {
     /// Returns the number of leading elements for which `is_before` is true. The queue must be
     /// partitioned by that predicate.
     pub(in crate::store) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
+        // The boundary is in the last block whose first element satisfies the predicate.
         let begun = self.blocks.partition_point(|block| is_before(&block[0]));
         let Some(last) = begun.checked_sub(1) else { return 0 };
+
+        // Count the elements before that block. All blocks before it are full, except the first.
         let earlier = last.checked_sub(1).map_or(0, |full| self.blocks[0].len() + full * BLOCK_LEN);
         earlier + self.blocks[last].partition_point(is_before)
     }

@@ -1,6 +1,8 @@
 //! Indexes each block of the event queue by key, so that a range watcher can skip the events of
 //! other keys.
 //!
+//! The *event queue* holds all puts and deletes in revision order, in blocks of [`BLOCK_LEN`]. An event's *slot* is its index in its block, which does not change when earlier events are freed. Readers charge their effort to the *work meter*, a counter that tells them when to pause.
+//!
 //! After a failover, thousands of watchers resume from old revisions, and a burst of writes wakes
 //! as many. Most events are irrelevant to any one of them. Once readers have scanned a block
 //! several times, its events are therefore sorted by key, and later readers find theirs by binary
@@ -18,8 +20,7 @@ use crate::store::read::range::upper_bound;
 use crate::store::work_meter::WorkMeter;
 use crate::store::{EventFilter, Version};
 
-/// Sorting events takes about as long as scanning them this many times, so they are indexed only
-/// after that many scans.
+/// Sorting events takes about as long as scanning them this many times. Events are therefore indexed only once readers have scanned them that often.
 const SCANS_PER_SORT: usize = 4;
 /// A reader that needs at most this many events of a block scans them, even if the block is
 /// indexed.
@@ -47,8 +48,7 @@ struct SortedSlots {
 
 type EventSlice<'a> = BlockSlice<'a, Version, EventIndex>;
 
-/// Returns the queue positions of the events in `part` that may match `filter`, in ascending order.
-/// The last position of `part` is always included, so that the reader can pause in every block.
+/// Returns the queue positions of the events in `part` that may match `filter`, in ascending order. The last position of `part` is always included. A reader can only pause at a returned position, and could otherwise search many blocks without a pause.
 pub(in crate::store) fn candidates<'a>(
     part: EventSlice<'a>,
     filter: &EventFilter,
@@ -111,8 +111,7 @@ impl SortedSlots {
         }));
         events.sort_unstable_by_key(|(_, key, _)| *key);
 
-        // The new events are in key order, so each search starts after the previous insertion. The
-        // first sort of a block therefore only appends.
+        // The new events are in key order, so each search starts after the previous insertion into the same list. The first sort of a block therefore only appends. `kind` is 0 for a put and 1 for a delete.
         let mut next = [0; 2];
         for (kind, key, slot) in events {
             let slots = &mut self.by_key[kind];
@@ -156,7 +155,8 @@ impl SortedSlots {
         );
 
         meter.charge(BLOCK_LEN.ilog2() as usize);
-        if matching[0].len() + matching[1].len() > wanted.len().min(BLOCK_LEN / 4) {
+        let match_count = matching[0].len() + matching[1].len();
+        if match_count > wanted.len().min(BLOCK_LEN / 4) {
             return None;
         }
 

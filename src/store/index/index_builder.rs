@@ -1,5 +1,7 @@
 //! Builds the sorted index in one bulk sort, for a store that is recovering and has no readers yet.
 //!
+//! The store has the newest version of each key in two structures: a hash table, which consists of many *segments*, and the *sorted index*, which serves range reads.
+//!
 //! Snapshots and the log contain the history in revision order, so the keys arrive in random order.
 //! Inserting millions of them into the index one by one takes several times as long as sorting
 //! them. A recovering store therefore [drops its index](Store::defer_sorted_index), updates only
@@ -17,6 +19,7 @@
 //! The caller runs these [steps](Store::advance_sort) before it admits readers, and applies no
 //! command meanwhile. A reader that arrives earlier is still served, but it blocks until all
 //! remaining steps are done.
+//! The steps count their cost on the *work meter*, and pause when it reaches the caller's limit.
 
 use std::hint::select_unpredictable;
 
@@ -38,7 +41,7 @@ const SAMPLES_PER_BUCKET: usize = 4;
 const SORTED_KEYS_PER_UNIT: usize = 4;
 /// Inserting one key into the index takes longer than bulk-sorting this many keys.
 const INSERT_COST: usize = 3;
-/// The lowest bit of a rank is set if the version is a tombstone.
+/// The lowest bit of a version's rank (its numeric sort key), which is set if the version is a tombstone.
 const DELETED: u64 = 1;
 
 /// The state of an incremental bulk sort that builds the sorted index from the hash table. The
@@ -76,8 +79,7 @@ impl Store {
     /// read, and one bulk sort afterwards is cheaper than inserting them. Returns the dropped
     /// index, for the caller to free.
     ///
-    /// This happens at most once after the store was cleared. It also requires `min_keys` scattered
-    /// inserts first, because ascending keys are faster to insert than to sort.
+    /// The index is dropped at most once after the store was cleared. It is also kept until about `min_keys` keys have been inserted out of order, because keys that arrive in ascending order are faster to insert than to sort.
     pub fn defer_sorted_index(
         &mut self,
         expected_keys: usize,
@@ -105,8 +107,7 @@ impl Store {
         self.index_builder.borrow().is_some()
     }
 
-    /// Begins to build the sorted index if it is missing, and prevents it from being deferred
-    /// again.
+    /// Begins to build the sorted index if it is missing, and prevents [`defer_sorted_index`](Store::defer_sorted_index) from dropping it again.
     pub fn require_sorted_index(&mut self) {
         self.keeps_index = true;
         if !self.has_sorted_index() {
@@ -150,6 +151,7 @@ impl Store {
 }
 
 impl IndexBuilder {
+    /// Chooses the bounds of the buckets from a sample of the keys in `table`.
     fn new(table: &KeyTable<Version>) -> IndexBuilder {
         let buckets = (table.len() / BUCKET_KEYS).clamp(1, MAX_BUCKETS);
         let mut samples =
@@ -162,8 +164,7 @@ impl IndexBuilder {
         let mut builder =
             IndexBuilder { prefix: prefix.unwrap_or_default().into(), ..IndexBuilder::default() };
 
-        // Every key between two bounds starts with the common prefix of those bounds, so ranks can
-        // skip that prefix.
+        // Every key between two bounds starts with the common prefix of those bounds, so sorting a bucket can skip that prefix.
         let bounds = [&[][..]].into_iter().chain(later.iter().copied());
         for (number, bound) in bounds.enumerate() {
             let prefix_len = later.get(number).map_or(0, |upper| common_prefix(bound, upper).len());
@@ -209,6 +210,7 @@ impl IndexBuilder {
     /// Adds versions to their buckets.
     fn distribute(&mut self, versions: PrefetchBatch<&Version>, meter: &WorkMeter) {
         versions.iter().for_each(|version| version.prefetch());
+        // Each search is a pair: the abbreviated key, and the first bucket that may contain it.
         let search = |version: &&Version| (self.abbreviate(version.key()), 0);
         let mut searches: PrefetchBatch<(u128, usize)> = versions.iter().map(search).collect();
 
@@ -251,7 +253,7 @@ fn sort_bucket(mut versions: Vec<(u64, Version)>, meter: &WorkMeter) -> Vec<(u64
     meter.charge(versions.len().div_ceil(SORTED_KEYS_PER_UNIT));
     versions.sort_unstable_by_key(|(rank, _)| *rank);
 
-    // Only versions with equal ranks need their full keys compared. The tombstone bit is ignored.
+    // Only versions with equal ranks (the same eight key bytes) need their full keys compared. The tombstone bit of a rank is ignored.
     let runs = versions.chunk_by_mut(|(one, _), (other, _)| one | DELETED == other | DELETED);
     for tied in runs.filter(|run| run.len() > 1) {
         meter.charge(tied.len());

@@ -1,4 +1,4 @@
-//! Speeds up the binary search for a new key's position within a chunk of the sorted index.
+//! Speeds up the binary search for a new key's position within a chunk of the sorted index. A *chunk* is a sorted array of up to a few hundred adjacent keys.
 //!
 //! Keys are stored behind pointers, so each comparison is a cache miss. A chunk that receives
 //! inserts therefore keeps a *hint* for each key: the four bytes after the prefix that all keys in

@@ -5,7 +5,7 @@
 //!  key --foldhash--> hash --its middle bits--> segment --its other bits--> element
 //! ```
 //!
-//! Growing a single table of seven million keys would block the executor for seconds.
+//! Growing a single table of seven million keys would block the store's thread for seconds.
 
 use std::hash::BuildHasher;
 use std::hint::black_box;
@@ -21,8 +21,7 @@ use crate::store::version::{StateHash, Version};
 /// The number of segments. It is small enough for their headers to stay in the CPU cache, and large
 /// enough that a segment grows in a fraction of a millisecond with ten million keys.
 const SEGMENTS: usize = 2 << 10;
-/// The number of buckets to probe for an occupied one. A segment is usually over 40% full, so this
-/// many mostly suffice.
+/// The number of consecutive buckets in which `prefetch_vacancies` looks for an occupied one. A segment is usually over 40% full, so this many mostly suffice.
 const NEARBY_BUCKETS: usize = 4;
 
 /// The hash of a key. It is valid for all tables that have the same seed.
@@ -165,8 +164,7 @@ impl<T: HasKey> KeyTable<T> {
         let segment = &mut self.segments[segment_of(hash)];
         let (removed, _) = segment.find_entry(hash, |element| element.key() == key).ok()?.remove();
 
-        // Shrink based on the bucket count. `capacity` would hide the waste, because the markers of
-        // removed entries lower it.
+        // Shrink a mostly empty segment. Judge that by the bucket count and not by `capacity`: hashbrown lowers the capacity for each marker of a removed entry, so a large, emptied table can report a small one.
         if segment.num_buckets() > 4 * (segment.len() + 2) {
             segment.shrink_to(segment.len() * 3 / 2, |other| self.hasher.hash_one(other.key()));
         }
@@ -195,8 +193,7 @@ impl KeyTable<Version> {
         self.candidates(&self.hash_batch(keys)).iter().for_each(|version| version.prefetch());
     }
 
-    /// Applies a version published by the store to a worker's shard. A tombstone removes the key,
-    /// because shards keep no history.
+    /// Applies a new version from the store to this table, which is a worker thread's copy of a part of the keys. A tombstone removes the key, because such copies keep no history.
     pub fn apply_change(&mut self, version: Version) {
         let hash = self.hash(version.key());
         match version.is_deleted() {

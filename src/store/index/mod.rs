@@ -1,4 +1,4 @@
-//! The data structures that find a version: by key, in key order, and by revision.
+//! The data structures that find a version (one value of a key, or its delete): by key, in key order, and by revision.
 //!
 //! Each consists of many small parts, so that growing it never copies enough data to pause the
 //! server.

@@ -1,6 +1,8 @@
 //! Prefetches the memory of a batch of keys into the CPU cache, before they are read, written or
 //! freed.
 //!
+//! The store has two hash tables. `newest` holds the newest version of each key. `older` holds a queue of each key's replaced versions, and the key's position in the sorted index. An *event* is a version in the store's list of all puts and deletes.
+//!
 //! ```text
 //!   hash ─┬─> bucket of `newest` ──> the newest version
 //!         └─> bucket of `older` ─┬─> queue ──> its ends ──> the oldest version, which has the key
@@ -84,8 +86,8 @@ impl Store {
             self.newest.prefetch_vacancies(&hashes);
         }
         newest.iter().for_each(|version| version.prefetch());
-        if let Some(order) = self.sorted_index.get() {
-            older.iter().for_each(|older| order.prefetch(older.position_hint()));
+        if let Some(sorted) = self.sorted_index.get() {
+            older.iter().for_each(|older| sorted.prefetch(older.position_hint()));
         }
         OlderVersions::prefetch(&older);
         hashes
@@ -120,6 +122,7 @@ impl Store {
         events: impl Iterator<Item = &'a Version>,
     ) {
         let events = prefetch_batch(events);
+        // A create (`writes == 1`) has no previous version.
         let overwrites = events.iter().filter(|event| event.fields().writes != 1);
         self.prefetch_older(&self.older.hash_batch(overwrites.map(|event| event.key())));
     }

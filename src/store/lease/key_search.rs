@@ -1,9 +1,9 @@
 //! Lists the keys that were attached to a lease at one revision, incrementally, while writes
 //! continue.
 //!
-//! The index of attached keys holds only the newest versions. A search therefore has two phases. It
-//! first takes the keys from the index that have not changed since its revision. It then finds the
-//! changed keys through the events after that revision.
+//! The index of attached keys holds only the newest version of each key. A search therefore has two phases. It first takes the keys from the index that have not changed since its revision. It then finds the changed keys through the *events* (the puts and deletes) after that revision, and looks up the lease that each had at the revision.
+//!
+//! The search opens a *view* of the store, which keeps the versions at its revision from being freed. The store may cancel the view when memory is low.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -27,7 +27,7 @@ pub struct LeaseKeySearch {
 enum KeySearchPhase {
     /// Reading the index of attached keys, from this key on.
     Index(Vec<u8>),
-    /// Reading the events with these sequence numbers, to find keys that changed during the search.
+    /// Reading the events with these sequence numbers, to find keys that changed during the search. An event's sequence number is its position among all events, including those already freed.
     Events(Range<u64>),
 }
 
@@ -52,7 +52,7 @@ impl LeaseKeySearch {
 
     /// Takes the smallest remaining key. Call it only once the search is complete.
     pub fn pop(&mut self) -> Option<Version> {
-        self.found.pop_first().map(|key| key.0)
+        self.found.pop_first().map(|VersionByKey(version)| version)
     }
 
     fn add(&mut self, version: &Version) {
@@ -82,7 +82,10 @@ impl Store {
         search: &mut LeaseKeySearch,
         max_keys: usize,
     ) -> Option<bool> {
-        let revision = self.is_open(&search.view).then(|| search.view.revision())?;
+        if !self.is_open(&search.view) {
+            return None;
+        }
+        let revision = search.view.revision();
 
         if let KeySearchPhase::Index(start) = &search.phase {
             let mut versions = self.leased_keys_from(search.id, start);

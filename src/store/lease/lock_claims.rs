@@ -1,23 +1,22 @@
 //! Tracks which `Lock` and `Campaign` calls depend on the key of a lock or election candidate.
 //!
-//! A retried call uses the same key as the cancelled call before it. If the cancelled call deleted
-//! that key, it would remove the retry from the queue. So each call logs a *claim* on the key, and
-//! its member logs a *withdrawal* unless the call obtains the lock. The key is deleted with the
-//! withdrawal of its last claim.
+//! As in etcd, each waiter for a lock has its own key, which is named after the lock and the waiter's lease. Several calls can still share one key: when a client cancels a call and retries it with the same lease, both calls use the same key, perhaps on different members. If the cancelled call simply deleted the key, it would remove the retry from the lock's queue.
+//!
+//! So each call logs a *claim*, which creates the key if it is missing and adds the call's id to the key's claims. If the call ends without the lock, its member logs a *withdrawal*, which removes that id. The key is deleted with the withdrawal of its last claim.
 //!
 //! ```text
-//!   no key ── Claim ──> claimed ── Withdrawal of the last claim ──> no key
-//!                          | another command writes the key, or a Claim names a granted one
+//!   no key ── claim ──> claimed ── withdrawal of the last claim ──> no key
+//!                          |
+//!                          | another command writes the key, or a new claim reports
+//!                          | that one of the key's calls has obtained the lock
 //!                          v
-//!                      unclaimed: withdrawals do not affect it
+//!                      unclaimed: withdrawals do not delete the key
 //! ```
 //!
 //! All claims on a key are dropped when a transaction has a put of that key in either branch,
 //! because etcd's client libraries take over an existing key with such a transaction.
 //!
-//! A claim whose outcome is unknown may reach the log after its withdrawal, and would then never be
-//! withdrawn. Such a withdrawal therefore starts a new epoch, and claims of earlier epochs are
-//! ignored. Calls that are still waiting log their claims again.
+//! A member may not know whether the claim of a cancelled call was committed. That claim could reach the log after its withdrawal, and would then never be withdrawn. To prevent that, the store has a counter called the *epoch*, and each claim carries the epoch at which it was proposed. The withdrawal of such an unresolved claim raises the epoch, and claims that arrive with an earlier epoch are ignored. Other calls whose claims are ignored for that reason log them again.
 
 use std::collections::BTreeMap;
 
@@ -32,23 +31,22 @@ use crate::types::{
     UserId,
 };
 
-/// The maximum number of claims on one key. One more drops all claims, and the key then stays until
-/// its lease ends.
+/// The maximum number of calls that may claim one lock key. If one more does, all claims on the key are dropped, and the key then stays until its lease ends.
 const MAX_KEY_CLAIMS: usize = 1 << 16;
-/// The maximum number of claims in one snapshot part. With the longest keys, such a part fills half
-/// a frame.
+/// The maximum number of claims in one snapshot part. With the longest keys, such a part takes about 1 MiB, which fits into one frame of the snapshot file.
 const MAX_PART_CLAIMS: usize = 256;
 /// The memory overhead of a claimed key, excluding the key's bytes.
 const KEY_OVERHEAD_BYTES: usize = 112;
 /// The memory of one claim, including the copy that a running snapshot holds.
 const CLAIM_BYTES: usize = 56;
 
-/// The ids of the claims on one key, in ascending order.
+/// The ids of the `Lock` and `Campaign` calls that have claimed one key, in ascending order.
 type ClaimIds = SmallVec<u64, 2>;
 
 /// The claims of `Lock` and `Campaign` calls, by key. Every claimed key exists and has a lease.
 #[derive(Debug, Default)]
 pub(in crate::store) struct LockClaims {
+    /// Claims that were proposed with a lower epoch than this are ignored when they arrive.
     epoch: u64,
     by_key: BTreeMap<Bytes, ClaimIds>,
     memory_bytes: usize,
@@ -94,8 +92,7 @@ impl LockClaims {
         self.by_key.pop_last().is_some()
     }
 
-    /// Splits the claims into parts for a snapshot. An epoch above 0 needs a part even if there are
-    /// no claims.
+    /// Splits the claims into parts for a snapshot. Every part also stores the epoch, so once the epoch is above 0, there is one part even if there are no claims.
     pub(in crate::store) fn snapshot_parts(&self) -> Vec<ClaimSnapshotPart> {
         let all = self.by_key.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (key, *id)));
         let mut all = all.map(|(key, id)| StoredClaim { key: key.clone(), id }).peekable();
@@ -107,8 +104,7 @@ impl LockClaims {
         parts
     }
 
-    /// Returns the hash of all claims and the epoch. Until claims are used it is zero, and so does
-    /// not change the store's hash.
+    /// Returns the hash of all claims and the epoch. In a store that has never had claims it is zero, and so does not change the store's hash.
     pub(in crate::store) fn state_hash(&self) -> StateHash {
         let claims = self.by_key.iter().map(|(key, ids)| {
             let key = Version::new(&VersionFields::tombstone(key, Revision(0)));
@@ -119,13 +115,13 @@ impl LockClaims {
 }
 
 impl Store {
-    /// Returns the ids of the claims on a key, in ascending order.
+    /// Returns the ids of the `Lock` and `Campaign` calls that rely on a key, in ascending order.
     #[must_use]
     pub fn claims(&self, key: &[u8]) -> &[u64] {
         self.leases.claims.by_key.get(key).map_or(&[], |ids| ids)
     }
 
-    /// Returns the current epoch of lock claims. A claim with an earlier epoch is ignored.
+    /// Returns the epoch that a new lock claim must carry. A withdrawal raises it to invalidate claims that are still on their way to the log.
     #[must_use]
     pub fn claim_epoch(&self) -> u64 {
         self.leases.claims.epoch
@@ -141,8 +137,7 @@ impl Store {
         }
     }
 
-    /// Applies a claim: runs the transaction that creates its key, and records the claim's id. A
-    /// claim from an earlier epoch is ignored, with the effect `Unchanged`.
+    /// Applies the claim of a `Lock` or `Campaign` call: runs the transaction that creates the call's key if it is missing, and records the call's id on that key. A claim that was proposed before the epoch was last raised is ignored, with the effect `Unchanged`.
     pub(in crate::store) fn claim(&mut self, claim: &LockClaim) -> ApplyOutcome {
         // Formats before `LOCK_CLAIMS` have no claims, but a faulty peer may have logged one.
         if self.format < StoreFormat::LOCK_CLAIMS || claim.epoch < self.claim_epoch() {
@@ -153,10 +148,9 @@ impl Store {
         let mut ids = self.leases.claims.take(&claim.key);
         let applied = self.apply(&Command::Txn(Box::new(claim.txn())).with_user(UserId::SERVER));
 
-        // A key that existed without claims stays unclaimed, so that no withdrawal can delete it.
+        // If the key existed without claims, something other than a waiting call relies on it. It stays unclaimed, so that no withdrawal can delete it.
         if applied.result.is_ok() && (is_new || !ids.is_empty()) {
-            // A claim that obtained the lock is never withdrawn. The key then stays regardless of
-            // its other claims, so they are dropped.
+            // `granted` names an earlier call that has obtained the lock. That call never withdraws its claim, so the key stays regardless of its other claims, and they can all be dropped.
             let is_granted = claim.granted.is_some_and(|id| ids.binary_search(&id).is_ok());
             let is_unclaimed = is_granted || ids.len() >= MAX_KEY_CLAIMS;
             ids = if is_unclaimed { ClaimIds::new() } else { with_id(ids, claim.id) };
@@ -190,8 +184,7 @@ impl Store {
         self.finish_unchanged()
     }
 
-    /// Stores the claims on a key, unless the key is missing or has no lease. A salvage may have
-    /// lost the key.
+    /// Stores the claims on a key, unless the key is missing or has no lease. The key may be missing if the data was salvaged from a corrupt directory.
     fn set_claims(&mut self, key: &[u8], ids: ClaimIds) {
         self.work.charge(size_of_val(&ids[..]) / VISIT_BYTES);
         if self.get(key).is_some_and(|version| version.lease().is_some()) {

@@ -16,6 +16,8 @@
 //! Because renewals are in the log, any member can answer questions about a lease without the
 //! leader, and an election neither shortens nor restarts a TTL. The cost is one disk write per
 //! batch of renewals, and one every five seconds while any lease exists.
+//!
+//! A lease may have many keys, so ending it can take several steps. The command *pauses* when the store's work meter, a counter of visited keys, reaches the caller's `pause_at`, and is resumed later.
 
 pub(super) mod key_search;
 pub(super) mod lock_claims;
@@ -36,8 +38,7 @@ use crate::types::{
 use lock_claims::LockClaims;
 use owners::LeaseOwners;
 
-/// The sentinel expiry time of a lease that was granted or renewed since the last tick. Its TTL
-/// starts at the next tick.
+/// The sentinel expiry time of a lease that was granted or renewed since the last `Tick` command advanced the lease clock. Its TTL starts at the next tick.
 const RENEWED: u64 = u64::MAX;
 /// The sentinel expiry time of a lease that is being revoked. It sorts first, and counts as already
 /// expired.
@@ -54,6 +55,7 @@ pub(super) struct LeaseTable {
     /// differences are meaningful.
     time_ms: u64,
     by_id: BTreeMap<i64, LeaseLifetime>,
+    /// The expiry time and the id of each lease, earliest first.
     by_expiry: BTreeSet<(u64, i64)>,
     /// The newest version of every key that has a lease, ordered by lease id and then by key.
     keys: BTreeSet<(i64, VersionByKey)>,
@@ -64,7 +66,9 @@ pub(super) struct LeaseTable {
     /// The leases that expired since the last call of [`take_expiries`](Store::take_expiries), or
     /// `None` if they are not being collected.
     expiries: Option<Vec<ExpiredLease>>,
+    /// The `Lock` and `Campaign` calls that rely on each lock key.
     pub(super) claims: LockClaims,
+    /// The user who requested each lease.
     pub(super) owners: LeaseOwners,
 }
 
@@ -127,8 +131,7 @@ impl LeaseTable {
             + self.owners.memory_bytes()
     }
 
-    /// Removes and returns all leases, before a snapshot is loaded. The lease clock advances by 1
-    /// ms, so that its observers notice a change: the snapshot may include ticks.
+    /// Removes and returns all leases, before a snapshot is loaded. The snapshot may include ticks that this member has not applied. The lease clock therefore advances by 1 ms, so that code which watches the clock for ticks notices a change.
     pub(super) fn clear(&mut self) -> LeaseTable {
         std::mem::replace(
             self,
@@ -207,8 +210,10 @@ impl Store {
     /// as the caller's.
     #[must_use]
     pub fn leases_held_by(&self, user: UserId) -> usize {
-        let name = self.auth.name_of(user).filter(|_| self.auth.is_enabled());
-        name.map_or(self.leases.by_id.len(), |name| self.leases.owners.count(name))
+        match self.auth.name_of(user) {
+            Some(name) if self.auth.is_enabled() => self.leases.owners.count(name),
+            _ => self.leases.by_id.len(),
+        }
     }
 
     /// Returns the estimated memory of the leases that have no attached keys.
@@ -223,8 +228,7 @@ impl Store {
         self.leases.by_expiry.iter().map(|(_, id)| *id)
     }
 
-    /// Returns the keys attached to a lease, in key order. The changes of a paused command are
-    /// included.
+    /// Returns the keys attached to a lease, in key order. The changes of a command that is only partly applied are included.
     pub fn leased_keys(&self, id: i64) -> impl Iterator<Item = &Version> {
         self.leased_keys_from(id, &[])
     }
@@ -244,7 +248,7 @@ impl Store {
             .keys
             .range((first, Bound::Unbounded))
             .take_while(move |(lease_id, _)| *lease_id == id)
-            .map(|(_, key)| &key.0)
+            .map(|(_, VersionByKey(version))| version)
     }
 
     /// Returns the lease clock, which each tick advances. Its origin differs between members.
@@ -270,8 +274,7 @@ impl Store {
         leases.iter().for_each(|lease| self.leases.insert(*lease));
     }
 
-    /// Loads lease owners from a snapshot, after the leases. Entries for missing leases are
-    /// skipped, because a salvage may have lost the lease.
+    /// Loads lease owners from a snapshot, after the leases. Entries for missing leases are skipped, because data salvaged from a corrupt directory may lack the lease.
     pub(super) fn load_owners(&mut self, part: &LeaseOwnerSection) {
         let LeaseTable { by_id, owners, .. } = &mut self.leases;
         for owner in &part.owners {
@@ -315,7 +318,9 @@ impl Store {
             }
             LeaseCommand::Renew(ids) => {
                 self.work.charge(ids.len() / 4);
-                ids.into_iter().for_each(|id| _ = self.leases.reschedule(id, RENEWED));
+                for id in ids {
+                    self.leases.reschedule(id, RENEWED);
+                }
                 Ok(CommandEffect::Unchanged)
             }
             LeaseCommand::Revoke(id) => match self.leases.reschedule(id, REVOKED) {
@@ -347,6 +352,7 @@ impl Store {
             {
                 self.continue_revoke(id, DELETE_STEP_KEYS.min(self.work.remaining(pause_at)));
             } else if is_tick && let Some(&(RENEWED, id)) = leases.by_expiry.last() {
+                // All due leases are gone. Start the TTL of one that was renewed since the last tick.
                 leases.reschedule(
                     id,
                     leases.time_after(leases.by_id[&id].ttl_s.saturating_mul(1000)),
@@ -378,7 +384,9 @@ impl Store {
         let delete = |old: &Version| Version::new(&VersionFields::tombstone(old.key(), at));
         let deletes: Vec<Version> = self.leased_keys(id).take(max_keys).map(delete).collect();
         let is_last = deletes.len() < max_keys;
-        deletes.into_iter().for_each(|delete| self.record_version(delete));
+        for delete in deletes {
+            self.record_version(delete);
+        }
 
         if is_last {
             let ended = self.leases.by_id.remove(&id);

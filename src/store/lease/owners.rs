@@ -61,8 +61,9 @@ impl LeaseOwners {
     /// Frees the entry of one lease, after the store was cleared. Returns false if nothing was
     /// left.
     pub(in crate::store) fn free_one(&mut self) -> bool {
-        let last = self.by_lease.last_key_value().map(|(id, _)| *id);
-        last.inspect(|id| self.remove(*id)).is_some()
+        let Some((&id, _)) = self.by_lease.last_key_value() else { return false };
+        self.remove(id);
+        true
     }
 
     /// Splits the owners into parts for a snapshot.

@@ -1,4 +1,4 @@
-//! Frees the contents of a cleared store incrementally.
+//! Frees the contents of a cleared store incrementally, for example after a snapshot has replaced them.
 
 use hashbrown::HashTable;
 
@@ -11,16 +11,18 @@ use crate::store::index::index_builder::IndexBuilder;
 use crate::store::index::sorted_index::SortedIndex;
 use crate::store::lease::LeaseTable;
 
-/// The former contents of a cleared store. Freeing millions of versions at once would block the
-/// executor, so the caller frees them in small steps.
+/// The former contents of a cleared store. Freeing millions of versions at once would block the store's thread, so the caller frees them in small steps.
 #[derive(Debug, Default)]
 pub struct StoreGarbage {
+    /// The segments of the hash table of each key's newest version.
     pub(in crate::store) newest: Vec<HashTable<Version>>,
+    /// The segments of the hash table of replaced versions.
     pub(in crate::store) older: Vec<HashTable<OlderVersions>>,
     pub(in crate::store) sorted_index: SortedIndex,
     pub(in crate::store) index_builder: Option<Box<IndexBuilder>>,
     pub(in crate::store) leases: LeaseTable,
     pub(in crate::store) events: BlockDeque<Version, EventIndex>,
+    /// The versions that were kept for snapshots and backups that were running.
     pub(in crate::store) abandoned: Vec<PinnedVersions>,
 }
 

@@ -1,4 +1,6 @@
 //! Accounts for the memory that the store uses, and defragments that memory.
+//!
+//! A *version* is one value of a key, or a *tombstone* that records its delete. Each version is one allocation, which all indexes share. The *history* consists of the replaced versions and of the *event queue*, which lists the versions in revision order. A version is *pinned* if it is kept only because a running snapshot or backup has yet to read it.
 
 pub(super) mod garbage;
 pub(super) mod shared_block;
@@ -17,7 +19,7 @@ const DELETE_BYTES: usize = 72;
 /// The typical size of a version in a snapshot, excluding its key and value. Few versions need
 /// more.
 const SNAPSHOT_OVERHEAD_BYTES: usize = 32;
-/// Frame padding adds at most `1 / PADDING_PARTS` to the size of a snapshot.
+/// Frame padding adds at most `1 / PADDING_DIVISOR` to the size of a snapshot.
 const PADDING_DIVISOR: usize = 64;
 /// The number of keys that one defragmentation step visits. The allocator first reuses the last 200
 /// freed allocations of a size, so a step must move many more than that to fill any gaps.
@@ -89,7 +91,7 @@ impl Store {
         self.retention.pinned_versions.values().map(|pinned| pinned.bytes).max().unwrap_or(0)
     }
 
-    /// Returns the memory that all keys, their history and open views need.
+    /// Returns the memory that all keys, their history, and running snapshots and backups need.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.present_bytes() + self.retention.history_bytes + self.pinned_bytes()
@@ -126,7 +128,7 @@ impl Store {
     /// continue, or `None` after the last key.
     ///
     /// # Panics
-    /// When a command is paused.
+    /// When a command is only partly applied.
     pub fn defragment(&mut self, start: &[u8]) -> Option<Vec<u8>> {
         assert!(self.paused.is_none(), "changes are published in the order of their revisions");
 
@@ -138,8 +140,7 @@ impl Store {
                 next = Some(old.key().to_vec());
                 break;
             }
-            // Skip a version whose event a snapshot may have pinned: the old allocation would not
-            // be freed.
+            // Skip a version that a running snapshot may still refer to as an event. Copying it would not free the old allocation.
             let is_pinned =
                 self.retention.pinned_versions.values().any(|pinned| pinned.has_event_of(old));
             if !old.is_deleted() && old.memory_bytes() <= slab_pool::MAX_BYTES && !is_pinned {
@@ -154,9 +155,9 @@ impl Store {
         next
     }
 
-    /// Replaces `old`, the newest version of its key, with the copy `new` in all indexes. Does
-    /// nothing if the event of `old` is not among the first `DEFRAG_STEP_KEYS` events of its
-    /// revision, because searching further would take too long.
+    /// Replaces `old`, the newest version of its key, with `new` in all indexes. `new` must be a copy of `old` in another allocation.
+    ///
+    /// The event queue may refer to `old` too, and that reference must be replaced as well. Otherwise the old allocation would not be freed, and the queue and the indexes would no longer share one allocation. Finding the reference takes a linear search among the events of `old`'s revision. If it is not among the first `DEFRAG_STEP_KEYS` of them, this function gives up and changes nothing. That is safe, because every index then still refers to `old`.
     pub(super) fn relocate(&mut self, old: &Version, new: Version) {
         self.work.charge(1 + new.payload_bytes() / VISIT_BYTES);
 
@@ -168,12 +169,13 @@ impl Store {
             self.events[first + offset] = new.clone();
         }
 
+        // The worker threads' copies of the keys refer to `old` too, so send them the new allocation.
         if let Some(changes) = &mut self.changes {
             changes.push(Some(old), &new);
         }
         self.leases.attach(&new);
-        if let Some(order) = self.sorted_index_mut() {
-            order.replace(old, new.clone(), PositionHint::default());
+        if let Some(sorted) = self.sorted_index_mut() {
+            sorted.replace(old, new.clone(), PositionHint::default());
         }
         self.newest.insert(self.newest.hash(new.key()), new);
     }

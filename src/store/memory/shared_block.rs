@@ -17,8 +17,11 @@ pub(in crate::store) struct SharedBlock(NonNull<BlockHead>);
 
 struct BlockHead {
     ref_count: AtomicUsize,
+    /// The number of bytes that follow the head.
     len: u32,
+    /// The number of the slab that holds the allocation, which freeing it needs.
     slab: u32,
+    /// A value that the user of the block defines.
     header: u64,
 }
 

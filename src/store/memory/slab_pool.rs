@@ -1,4 +1,4 @@
-//! A slab allocator for versions of 1 to 32 KiB, with finer size classes than jemalloc.
+//! A slab allocator for key versions (a key with one of its values) of 1 to 32 KiB, with finer size classes than jemalloc.
 //!
 //! jemalloc has four size classes between two powers of two, so it rounds a 4 KiB value and its key
 //! up by a quarter. This pool has sixteen. It divides slabs from jemalloc into slots of one size,
@@ -33,10 +33,9 @@ pub(super) const MAX_BYTES: usize = 32 << 10;
 const CLASSES_PER_DOUBLING: usize = 16;
 /// The minimum size of a slab.
 const MIN_SLAB_BYTES: usize = 128 << 10;
-/// At most `1 / UNUSED_SHARE` of a slab is left over after it is divided into slots.
+/// At most `1 / WASTE_DIVISOR` of a slab is left over after it is divided into slots.
 const WASTE_DIVISOR: usize = 32;
-/// A size class with this many slabs will probably fill the next one too, so new slabs are
-/// pre-faulted.
+/// Once a size class has this many slabs, it will probably fill the next one too. The pages of its new slabs are then faulted in at once, which is cheaper than one by one.
 const PREFAULT_MIN_SLABS: usize = 16;
 const MAX_SLOTS: usize = u128::BITS as usize;
 const ALIGN_BYTES: usize = align_of::<u64>();

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `read_handle` | gives other modules access to the reads, but not to the writes |
 //! | `range`, `range_results` | serve etcd's `Range`, with its filters and sort orders |
-//! | `range_count`, `page_count_cache` | count the keys of a range at a past revision |
+//! | `range_count`, `page_count_cache` | count the keys of a range at a past revision, and cache the count for a list's next page |
 //! | `scan` | visits the keys of a range without collecting them |
 //! | `view` | reads the whole store at one revision, for snapshots and backups |
 //! | `watch_events`, `watch_resume` | read the events for a watch, and let it resume below the compacted revision |

@@ -1,5 +1,6 @@
-//! Caches how many keys remain after the last page of each paginated list, so that the next page
-//! need not count them again.
+//! Caches how many keys remain after the last page of each paginated list, so that the next page need not count them again.
+//!
+//! A client lists a large range in *pages*: range requests with a limit, all at one revision. Each response must report how many keys its whole range has. The *remainder* of a list is the range that follows a page.
 //!
 //! The keys at a given revision never change, so a cached count stays valid until a snapshot
 //! replaces the store. The next request may start at any key, because a client that rotates among
@@ -8,6 +9,8 @@
 //! Each page replaces the previous count of its list, so a fast list does not evict the counts of
 //! other lists. Most reads with a limit never request a second page, so the counts of first pages
 //! have a separate memory budget.
+//!
+//! Each of the two budgets is split into a young and an old *generation*. New counts go into the young one. When that is full, it replaces the old one, whose counts are evicted.
 
 use std::collections::BTreeMap;
 use std::mem::size_of;
@@ -15,7 +18,7 @@ use std::mem::size_of;
 use crate::store::index::sorted_index::SmallKey;
 use crate::types::Revision;
 
-/// The memory limit of one cache generation. It is enough for a few thousand concurrent lists.
+/// The memory limit of each of the cache's four maps (generations). It is enough for a few thousand concurrent lists.
 const GENERATION_BYTES: usize = 512 << 10;
 
 /// The range of keys that a paginated list has yet to read. The field order makes the remainders of
@@ -37,10 +40,12 @@ pub(in crate::store) enum FixedBound {
     Start(SmallKey),
 }
 
-/// A cache of the number of keys that remain in paginated lists. The outer index is 1 for first
-/// pages and 0 for later pages. Each has a young and an old generation.
+/// A cache of the number of keys that remain in paginated lists.
 #[derive(Debug, Default)]
-pub(in crate::store) struct PageCountCache([[CacheGeneration; 2]; 2]);
+pub(in crate::store) struct PageCountCache(
+    /// The `[young, old]` generations for later pages, and then those for first pages.
+    [[CacheGeneration; 2]; 2],
+);
 
 #[derive(Debug, Default)]
 struct CacheGeneration {

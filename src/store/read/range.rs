@@ -1,9 +1,13 @@
 //! Reads a range of keys with the semantics of etcd's `Range`: it selects the keys at a revision,
 //! then filters, sorts and limits them.
 //!
-//! Filtering, sorting and limiting are in `range_results.rs`. A large range is read incrementally
-//! ([`Store::advance_read`]), and its results are taken in batches ([`RangeRead::take`]), so that
-//! the executor can do other work in between.
+//! Filtering, sorting and limiting are in `range_results.rs`. A large range is read incrementally ([`Store::advance_read`]), and its results are taken in batches ([`RangeRead::take`]), so that the thread can do other work in between.
+//!
+//! - The *work meter* counts the keys that the store visits. A read *pauses* when it reaches `pause_at`, and continues at the next call.
+//! - Writes and compactions continue while a read is paused. The read therefore takes a *pin*, which keeps the versions at its revision from being freed. A *hold* is a pin that the caller owns instead. The store may cancel either when memory is low.
+//! - A read has two phases: it visits keys until it reaches its limit, and then only counts the rest, for the response's `count`.
+//!
+//! A client's read may use three shortcuts. It reads the sorted index backwards for a descending order. It skips *chunks* (runs of adjacent keys in that index) whose keys are all too old for its revision filters. And it reuses the count that an earlier page of the same paginated list has cached. A read within a transaction in the log uses none of them: the cost that such a transaction is *charged* decides whether it is rejected, so every member must compute it in the same way.
 
 use super::page_count_cache::{FixedBound, ListRemainder};
 use super::range_count::RangeCounter;
@@ -34,13 +38,11 @@ pub struct RangeRead {
     /// Counts the keys beyond the limit, for the response's `count`. Set only while that is in
     /// progress.
     counter: Option<Box<RangeCounter>>,
-    /// True if the read is not part of a logged transaction, and sees a complete revision. Only
-    /// such a read may use the cache of page counts, or skip the chunks that its revision filters
-    /// exclude.
-    is_unlogged: bool,
+    /// True if the read may use the counts that earlier pages have cached, and may skip runs of keys that its revision filters exclude. That requires a read that is not part of a logged transaction, in a store that is not in the middle of loading a snapshot.
+    may_use_shortcuts: bool,
     /// True if more keys match than the limit allows.
     more: bool,
-    /// The id of the pin that keeps the read's versions from being freed while it is paused.
+    /// The id of the pin (the entry in the store's list of readers) that keeps the read's versions from being freed while it is paused.
     pin: Option<u64>,
 }
 
@@ -110,11 +112,9 @@ impl Store {
         if revision < self.retention.compacted { Err(StoreError::Compacted) } else { Ok(()) }
     }
 
-    /// Continues a read for about `max_work`. Returns true once all keys are visited, and the
-    /// results can be taken. A read that is abandoned earlier must be [ended](Store::end_read), to
-    /// release its pin.
+    /// Continues a read for about `max_work` visited keys. Returns true once all keys are visited, and the results can be taken.
     ///
-    /// The read restarts if its pin was cancelled, or a snapshot has replaced the store.
+    /// An unfinished read pins its revision, so that its versions are not freed. A caller that abandons it must [end](Store::end_read) it to release the pin. The read restarts if the store has cancelled the pin to free memory, or a snapshot has replaced the store.
     ///
     /// # Errors
     /// When the request names a revision that was compacted in the meantime, or the keys and values
@@ -125,6 +125,7 @@ impl Store {
         max_work: usize,
     ) -> Result<bool, StoreError> {
         if reading.pin.is_some_and(|pin| !self.retention.pins.contains_key(&pin)) {
+            // The pin was cancelled. Before restarting, wait for a snapshot to finish loading, and free the old results in steps.
             if self.is_loading || !reading.discard(max_work) {
                 return Ok(false);
             }
@@ -140,8 +141,7 @@ impl Store {
         is_complete
     }
 
-    /// Like [`advance_read`](Store::advance_read), for a read whose versions the caller already
-    /// [holds](Store::hold). Such a read takes no pin, so it need not be ended.
+    /// Like [`advance_read`](Store::advance_read), for a caller that already keeps the read's versions from being freed with [`hold`](Store::hold). Such a read takes no pin of its own, so it need not be ended.
     ///
     /// # Errors
     /// When the keys and values alone exceed [`MAX_RANGE_BYTES`].
@@ -151,7 +151,8 @@ impl Store {
         max_work: usize,
     ) -> Result<bool, StoreError> {
         let pause_at = self.work.after(max_work);
-        reading.is_unlogged = !self.is_loading;
+        // This read is not part of a logged transaction. But while a snapshot is loading, the store has only some of its keys, and their count must not be cached.
+        reading.may_use_shortcuts = !self.is_loading;
         let is_complete = if is_backwards(&reading.request) {
             self.visit_backwards(reading, pause_at)
         } else {
@@ -161,8 +162,7 @@ impl Store {
             reading.finish();
         }
 
-        // With a limit, smaller versions may still displace the current results, so their size is
-        // only known at the end.
+        // With a limit and a sort order, a key that is visited later may displace a result that has a larger value. The response can thus still shrink, and its size is only certain at the end.
         let is_certain = is_complete || reading.request.limit <= 0;
         if is_certain && reading.results.payload_bytes() > MAX_RANGE_BYTES {
             return Err(StoreError::LargeResponse);
@@ -182,8 +182,9 @@ impl Store {
         self.version_at(self.newest.get(key)?, revision)
     }
 
-    /// Visits more keys in ascending order, until the work meter reaches `pause_at`. Returns true
-    /// when the read is done, or the response exceeds `max_bytes`.
+    /// Visits more keys in ascending order, until the work meter reaches `pause_at`. Returns false if the read has paused and must be continued, and true if it has ended.
+    ///
+    /// A read also ends, incomplete, as soon as its response exceeds `max_bytes`. A caller that sets that limit detects this by comparing `results.encoded_bytes` with it.
     pub(in crate::store) fn visit_range(
         &self,
         reading: &mut RangeRead,
@@ -204,7 +205,9 @@ impl Store {
 
         if request.range_end.is_empty() {
             self.work.charge(1);
-            self.get_at(&request.key, *revision).inspect(|version| add(results, *version));
+            if let Some(version) = self.get_at(&request.key, *revision) {
+                add(results, version);
+            }
             return true;
         }
 
@@ -212,6 +215,7 @@ impl Store {
         let end = upper_bound(&request.range_end);
         let start = start.as_deref().unwrap_or(&request.key);
         let keys = self.sorted_index().range_put_since(start, end, *revision, min_put_revision);
+        // The first key beyond the limit, if the keys from there on must still be counted.
         let mut uncounted = None;
         let paused = self.work.walk(keys, pause_at, |newest| {
             if results.is_full(request) {
@@ -224,8 +228,7 @@ impl Store {
         *next = paused.map(|newest| newest.key().to_vec());
 
         if min_put_revision > Revision(0) && next.is_none() {
-            // Chunks without recent puts were skipped, but the response's `count` must include
-            // their keys. Count the whole range from the start.
+            // The walk skipped runs of keys that are too old for the request's revision filters, but the response's `count` must include them. Count the whole range from the start.
             *count = 0;
             uncounted = Some(SmallKey::from(&request.key[..]));
         }
@@ -239,10 +242,9 @@ impl Store {
         self.begin_count(reading, remainder, pause_at)
     }
 
-    /// Visits more keys in descending order up to the limit, and then counts the remaining keys.
-    /// Returns true when that is done. A logged transaction must use
-    /// [`visit_range`](Store::visit_range) instead, because its charge is defined by that order and
-    /// is part of the log format.
+    /// Visits more keys in descending order up to the limit, and then counts the remaining keys. Returns true when that is done.
+    ///
+    /// A transaction in the log must use [`visit_range`](Store::visit_range) instead. Its cost decides whether it is rejected, and the log format defines that cost for a visit in ascending order.
     fn visit_backwards(&self, reading: &mut RangeRead, pause_at: u64) -> bool {
         if reading.counter.is_some() {
             return self.continue_count(reading, pause_at);
@@ -263,10 +265,10 @@ impl Store {
             results.len() < results.max_len
         });
         *lowest_visited = lowest.map(<[u8]>::to_vec);
-        let Some(moving_bound) =
-            lowest.filter(|_| results.len() == results.max_len).map(SmallKey::from)
-        else {
-            return paused.is_none();
+        let moving_bound = match lowest {
+            Some(lowest) if results.len() == results.max_len => SmallKey::from(lowest),
+            // The limit is not reached, so there are no keys beyond it to count.
+            _ => return paused.is_none(),
         };
 
         let remainder = ListRemainder {
@@ -285,7 +287,8 @@ impl Store {
         remainder: ListRemainder,
         pause_at: u64,
     ) -> bool {
-        let counter = if reading.is_unlogged {
+        let counter = if reading.may_use_shortcuts {
+            // Only the first page of a paginated list names no revision.
             self.begin_remainder_count(remainder, reading.request.revision <= 0)
         } else {
             RangeCounter::new(remainder.bounds(), remainder.revision)
@@ -319,19 +322,17 @@ impl RangeRead {
             results: RangeResults::new(&request),
             count: 0,
             counter: None,
-            is_unlogged: false,
+            may_use_shortcuts: false,
             more: false,
             pin: None,
             request,
         }
     }
 
-    /// Returns a revision such that the request's filters exclude every key that was last put
-    /// before it. A read outside the log skips chunks that have only such keys, so a client that
-    /// polls for recent changes does not pay for all keys. Returns 0 for a logged read.
+    /// Returns a revision such that the request's filters exclude every key that was last put before it. The read skips the chunks of the sorted index that have only such keys, so a client that polls for recent changes does not pay for all keys. Returns 0, which skips nothing, if the read may not use shortcuts.
     fn min_put_revision(&self) -> Revision {
         let min_revision = self.request.min_mod_revision.max(self.request.min_create_revision);
-        Revision(if self.is_unlogged { min_revision.max(0).cast_unsigned() } else { 0 })
+        Revision(if self.may_use_shortcuts { min_revision.max(0).cast_unsigned() } else { 0 })
     }
 
     /// Discards all progress, and restarts the read with a different limit.

@@ -12,6 +12,8 @@
 //!            plus later deletes
 //! ```
 //!
+//! A *chunk* is a run of adjacent keys in the sorted index, which knows its current number of keys. An *event* is a put or a delete in the store's history. A *work unit* is the cost of visiting one key; a count pauses when the store's work meter reaches `pause_at`.
+//!
 //! A cached count (`page_count_cache.rs`) only shortens the range that is left to count. A range
 //! with far fewer keys than later events is counted by chunks. A longer range also starts that way,
 //! because few of its chunks may have changed. If many have, the count switches to undoing the
@@ -29,8 +31,7 @@ use crate::types::Revision;
 const EVENTS_PER_UNIT: usize = 32;
 /// Undoing this many events takes about as long as visiting one key only to count it.
 const EVENTS_PER_COUNTED_KEY: usize = 2;
-/// Counting a long range by chunks is abandoned once it has cost the work of the undo divided by
-/// this number.
+/// Counting a long range by the chunks of the sorted index is only tried for a limited time. That budget is the work of the alternative, undoing all later events, divided by this number.
 const CHUNK_BUDGET_DIVISOR: usize = 8;
 /// A count is cached only if the number of keys plus the work spent reaches this threshold. Smaller
 /// counts are cheap to repeat.
@@ -66,7 +67,7 @@ struct PendingPageCount {
 }
 
 impl RangeCounter {
-    /// Creates a counter for a whole range, which neither reads nor fills the cache of page counts.
+    /// Creates a counter for a whole range. It neither reads nor fills the cache of counts for paginated lists.
     pub(in crate::store) fn new(
         (start, end): (&[u8], Option<&[u8]>),
         revision: Revision,
@@ -80,9 +81,9 @@ impl RangeCounter {
 impl Store {
     /// Returns the number of keys in `start..end` whose newest version is not a tombstone.
     pub(in crate::store) fn count_live(&self, start: &[u8], end: Option<&[u8]>) -> usize {
-        self.sorted_index()
-            .count((start, end), Revision(u64::MAX), |_| true, u64::MAX, &self.work)
-            .0
+        let (count, _) =
+            self.sorted_index().count((start, end), Revision(u64::MAX), |_| true, u64::MAX, &self.work);
+        count
     }
 
     /// Creates a counter for the keys that remain after a page of a list. It starts from the
@@ -105,8 +106,9 @@ impl Store {
         let is_past = remainder.revision < self.revision || self.is_paused();
         let nearest =
             if is_past { self.page_counts.borrow().nearest(&remainder) } else { [None, None] };
-        let sized =
-            nearest.into_iter().flatten().map(|known| (size(remainder.between(&known.0)), known));
+        let sized = nearest.into_iter().flatten().map(|(known, count)| {
+            (size(remainder.between(&known)), (known, count))
+        });
         let cached = sized
             .min_by_key(|(keys, _)| *keys)
             .filter(|(keys, _)| *keys < size(remainder.bounds()))
@@ -157,14 +159,12 @@ impl Store {
         Some(count)
     }
 
-    /// Continues to count by chunks. Returns true at the end of the range. Once this has used up
-    /// its budget, it switches the counter to undoing events.
+    /// Continues to count by adding up the chunks of the sorted index. Returns true at the end of the range. If this method turns out to be too slow, it switches the counter to undoing the later events.
     fn count_by_chunks(&self, counter: &mut RangeCounter, pause_at: u64) -> bool {
         let revision = counter.revision;
         let end = counter.end.as_deref();
         let later_events = self.events_after(revision).len();
-        // The undo needs every later event, and must be able to recognize creates. Events of the
-        // first format do not record whether they created their key.
+        // Undoing needs every event after `revision`, and must be able to tell creates from overwrites. Events written in the first store format do not record that.
         let has_events = self.history_start().is_some_and(|start| start.revision <= revision);
         let undo_work = later_events / EVENTS_PER_UNIT;
         let is_short = undo_work > 0
@@ -189,6 +189,7 @@ impl Store {
 
         counter.start = SmallKey::from(next);
         if counter.spent >= budget {
+            // Take the current count of the rest of the range, to be corrected by the later events.
             let after = self.retention.trimmed_count + self.events.len() as u64;
             counter.count += self.count_live(&counter.start, end).cast_signed();
             counter.to_undo = Some(after - later_events as u64..after);

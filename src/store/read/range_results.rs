@@ -1,8 +1,7 @@
 //! Collects the results of a range request, and applies the request's filters, sort order and
 //! limit.
 //!
-//! Each version is inserted at its sorted position as soon as it is found. One sort of millions of
-//! versions at the end could not be paused, and would block the executor.
+//! Each *version* (a key with its value at the read's revision) is inserted at its sorted position as soon as it is found. One sort of millions of versions at the end could not be paused, and would block the thread. Comparisons are counted on the *work meter*, which tells the read when to pause.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -33,12 +32,9 @@ pub(in crate::store) struct RangeResults {
     len: usize,
     /// An upper bound on the encoded size of all results, including those already taken.
     pub(in crate::store) encoded_bytes: usize,
-    /// The bytes charged for sorting by value: each value counts once per step of a binary search
-    /// among the results so far. All members must compute the same charge, so this formula is part
-    /// of the log format.
+    /// The cost of sorting by value, in bytes: each value counts once per step of a binary search among the results so far. A logged transaction is rejected if this is too high. All members must agree on that, so the formula is part of the log format.
     pub(in crate::store) compared_bytes: usize,
-    /// Skips the sort and keeps the versions in key order. Without a limit, `encoded_bytes` and
-    /// `compared_bytes` are the same either way.
+    /// If true, the sort is skipped and the versions stay in key order. This is for callers that only need `encoded_bytes` and `compared_bytes`, which do not depend on the order if there is no limit.
     pub(in crate::store) is_unsorted: bool,
     /// True if the request has no filters and asks for ascending key order, so versions are simply
     /// appended.
@@ -199,10 +195,12 @@ impl RangeResults {
         let last = self.blocks.back_mut().and_then(VecDeque::pop_back);
         self.blocks.pop_back_if(|block| block.is_empty());
         self.len -= 1;
-        self.encoded_bytes -= max_encoded_bytes(&last.expect("one is too many").1, request);
+        let (_, version) = last.expect("one is too many");
+        self.encoded_bytes -= max_encoded_bytes(&version, request);
     }
 }
 
+/// Returns the number by which `version` is sorted, or 0 when sorting by key or by value.
 fn rank(version: &Version, request: &RangeRequest) -> u64 {
     match request.sort_target() {
         SortTarget::Version => version.fields().writes,
@@ -214,15 +212,15 @@ fn rank(version: &Version, request: &RangeRequest) -> u64 {
 
 /// Compares two versions in the request's sort order. `new` must have a later key than `old`.
 fn compare_ranked(
-    old: &RankedVersion,
-    new: &RankedVersion,
+    (old_rank, old): &RankedVersion,
+    (new_rank, new): &RankedVersion,
     request: &RangeRequest,
     meter: &WorkMeter,
 ) -> Ordering {
     let ordering = match request.sort_target() {
         SortTarget::Key => Ordering::Less,
-        SortTarget::Value => meter.compare(old.1.value(), new.1.value()),
-        SortTarget::Version | SortTarget::Create | SortTarget::Mod => old.0.cmp(&new.0),
+        SortTarget::Value => meter.compare(old.value(), new.value()),
+        SortTarget::Version | SortTarget::Create | SortTarget::Mod => old_rank.cmp(new_rank),
     };
     if request.sort_order() == SortOrder::Descend { ordering.reverse() } else { ordering }
 }

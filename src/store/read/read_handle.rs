@@ -1,9 +1,7 @@
 //! A handle that lets request handlers read the store without being able to change its replicated
 //! state.
 //!
-//! Views and paused reads pin versions, so they need mutable access to the store. But only log
-//! commands may change keys, leases and users, or the members would diverge. The handle therefore
-//! exposes only the mutating methods that reads need.
+//! A long read registers itself in the store, so that the old versions that it needs are not freed. Reads therefore need mutable access to the store. But only log commands may change keys, leases and users, or the members would diverge. The handle exposes only the mutating methods that reads need.
 
 use std::ops::Deref;
 

@@ -1,13 +1,13 @@
-//! Visits the keys of a range incrementally, for callers that aggregate or search them and do not
-//! keep the versions.
+//! Visits the keys of a range incrementally, for callers that aggregate or search them and do not keep the versions.
+//!
+//! Each call does a limited amount of *work*, whose unit is one visited key, so that writes can continue between the calls.
 
 use super::range::upper_bound;
 use crate::store::work_meter::VISIT_BYTES;
 use crate::store::{Store, StoreError, Version};
 use crate::types::Revision;
 
-/// The position of an incremental scan over a range. A scan pins no versions, so it can simply be
-/// dropped.
+/// The position of an incremental scan over a range. A scan does not keep old versions from being freed, so it needs no cleanup and can simply be dropped.
 #[derive(Debug)]
 pub struct RangeScan {
     /// The first key that was not visited.
@@ -17,8 +17,7 @@ pub struct RangeScan {
     /// The revision to read at. With `None`, each step reads the revision that is current at that
     /// step.
     pub revision: Option<Revision>,
-    /// The maximum number of times that the visitor reads each byte of a key. It scales the work
-    /// charged per key.
+    /// The maximum number of times that the visitor reads each byte of a key. The scan uses it to estimate the visitor's work, and so to pause in time.
     pub passes: usize,
 }
 
@@ -34,11 +33,12 @@ impl Store {
         max_work: usize,
         mut visit: impl FnMut(&Version) -> bool,
     ) -> Result<bool, StoreError> {
-        scan.revision.map(|revision| self.check_revision(revision)).transpose()?;
+        if let Some(revision) = scan.revision {
+            self.check_revision(revision)?;
+        }
         let revision = scan.revision.unwrap_or(self.revision);
 
-        // Test the end of the range after the prefetch, because the comparison loads the version
-        // from memory.
+        // Test for the end of the range only after `prefetched`, and not in the index. The comparison loads the version from memory, which would be a cache miss before the prefetch.
         let end = upper_bound(&scan.range_end);
         let keys = self
             .prefetched(self.sorted_index().range_at(&scan.next, None, revision), revision)

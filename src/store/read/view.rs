@@ -7,9 +7,9 @@
 //!                all events up to r, the summary of earlier deletes, lock claims
 //! ```
 //!
-//! A view copies no keys. A client's view keeps the store from freeing the versions that it needs.
-//! A snapshot's view lets trimming continue, and is handed the trimmed versions that it has yet to
-//! read (`pinned_versions.rs`).
+//! *Events* are the puts and deletes in the store's history. The *summary of deletes* is a short list of key ranges that covers the deletes whose events were freed. *Lock claims* record which calls rely on each lock key.
+//!
+//! A view copies no keys. It takes a *pin*, an entry in the store's list of readers. The pin of a client's view keeps *trimming*, which frees compacted versions, away from the versions that the view needs. A snapshot's view lets trimming continue, and is handed the trimmed versions that it has yet to read (`pinned_versions.rs`). A *hold* is a pin without a view, for a caller that reads by other means.
 
 use std::mem::size_of;
 
@@ -27,10 +27,10 @@ const MAX_PAGE_KEYS: usize = 1 << 10;
 /// The maximum number of leases in one page.
 const MAX_PAGE_LEASES: usize = 8 << 10;
 
-/// A paginated read of all keys at one revision. It pins versions, so it must be closed with
-/// [`Store::close`].
+/// A paginated read of all keys at one revision. It keeps the versions that it needs from being freed, so it must be closed with [`Store::close`].
 #[derive(Debug)]
 pub struct StoreView {
+    /// The view's id in the store's list of readers.
     pin: u64,
     /// Keys are returned as they were at this revision.
     revision: Revision,
@@ -45,8 +45,7 @@ pub struct StoreView {
     /// The snapshot sections with quotas and lease owners that are left to return. They precede the
     /// keys.
     sections: Vec<SnapshotSection>,
-    /// If the summary of deletes is still to be returned: the sequence number of the next compacted
-    /// event to add to it first.
+    /// `Some` while the summary of compacted deletes is still to be returned. The number is the sequence number of the next compacted event that must first be added to that summary.
     unsummarized: Option<u64>,
     /// The lock claims that are left to return. They come last.
     claims: Vec<ClaimSnapshotPart>,
@@ -66,7 +65,7 @@ impl StoreView {
     }
 }
 
-/// The purpose of a view or a hold. When memory is low, the earlier variants are cancelled first.
+/// The purpose for which a reader keeps old versions from being freed. When memory is low, readers of the earlier variants are cancelled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReaderKind {
     /// A client reads keys, for example in a range request or a list.
@@ -109,7 +108,9 @@ impl ViewPage {
     /// keys, and differs between members.
     #[must_use]
     pub fn for_backup(mut self) -> ViewPage {
-        self.auth.iter_mut().for_each(|part| part.token_key = Bytes::new());
+        if let Some(part) = &mut self.auth {
+            part.token_key = Bytes::new();
+        }
         self.section.take_if(|part| matches!(part, SnapshotSection::Deletes(_)));
         self
     }
@@ -157,7 +158,7 @@ impl Store {
             (view, self.first_snapshot_event()..self.revision.next())
         };
 
-        // Register the view, so that trimming hands over the versions that it has yet to read.
+        // Register the view, so that the store hands it the unread versions that it frees in the meantime.
         let before = self.events.partition_point(|event| event.revision() < history.start);
         let revision = view.revision;
         let next_key = view.next.clone();
@@ -240,9 +241,7 @@ impl Store {
         self.retention.pins.contains_key(&hold.0)
     }
 
-    /// Excludes the history up to `revision` from the memory that counts against a hold. Otherwise,
-    /// the compaction that follows a large delete would cancel the hold before the deleted keys
-    /// were sent to the client.
+    /// Excludes the history up to `revision` from the memory that counts against a hold. The store cancels a hold that retains too much compacted history. Without this exemption, the compaction that follows a large delete would cancel the hold before the deleted keys were sent to the client.
     pub fn exempt_history(&mut self, hold: &RevisionHold, revision: Revision) {
         let since_bytes = self.recorded_bytes_at(revision);
         self.retention.pins.entry(hold.0).and_modify(|pin| pin.since_bytes = since_bytes);
@@ -296,11 +295,10 @@ impl Store {
             None => page.claims = view.claims.pop(),
         }
 
-        self.retention.pinned_versions.extend(
-            taken.map(|updated| {
-                (view.pin, PinnedVersions { next_key: view.next.clone(), ..updated })
-            }),
-        );
+        if let Some(updated) = taken {
+            let updated = PinnedVersions { next_key: view.next.clone(), ..updated };
+            self.retention.pinned_versions.insert(view.pin, updated);
+        }
 
         page.is_last = view.next.is_none()
             && !view.has_events
@@ -309,8 +307,7 @@ impl Store {
         Some(page)
     }
 
-    /// Fills `page` with keys from `start` on, merging the store's keys with those pinned for this
-    /// view. Returns the key at which the next page begins, or `None` after the last key.
+    /// Fills `page` with keys from `start` on. Merges the store's keys with those in `pinned`, which the store has freed before this view could read them. Returns the key at which the next page begins, or `None` after the last key.
     fn read_keys(
         &self,
         pin: &RevisionPin,
@@ -324,8 +321,7 @@ impl Store {
         let mut bytes = 0;
         let mut visited = 0;
         while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
-            // A pinned key cannot be returned twice: versions are freed oldest first, so the store
-            // has no version of it left that is visible at the view's revision.
+            // A key in `pinned` may also be in the store, but is not returned twice. Versions are freed oldest first, so the store has no version of that key left that is visible at the view's revision.
             let version = match pinned.take_key(stored.peek().map(|next| next.key())) {
                 Some(version) => Some(version),
                 None => self
@@ -343,8 +339,7 @@ impl Store {
         next.map(Version::key).min().map(<[u8]>::to_vec)
     }
 
-    /// Adds the next batch of deletes before revision `end` to the summary of deletes, because
-    /// trimming may not have reached them yet. Returns the summary once it is complete.
+    /// Adds the next batch of deletes before revision `end` to the summary of compacted deletes. Deletes normally enter it when they are freed, which may not have happened yet. Returns the summary once it is complete.
     fn read_summary(&mut self, view: &mut StoreView, end: Revision) -> Option<SnapshotSection> {
         let first = view.unsummarized.take()?.max(self.retention.trimmed_count);
         let events = self.events.iter_from((first - self.retention.trimmed_count) as usize);

@@ -1,5 +1,7 @@
 //! Reads the puts and deletes in a range of keys in revision order, for watches.
 //!
+//! Each put or delete is an *event*, which the store keeps as the version that it wrote. A delete writes a *tombstone*, a version without a value. The *event queue* lists all of them in revision order.
+//!
 //! A watcher's position is an [`EventCursor`]. It holds no events and no pointers into the store,
 //! so it stays valid when a snapshot replaces the store.
 
@@ -33,8 +35,7 @@ pub struct EventFilter {
     pub omits_puts: bool,
     /// Omits deletes.
     pub omits_deletes: bool,
-    /// If set, events after this revision include the previous version of their key (etcd's
-    /// `prev_kv`).
+    /// If set, events with a later revision than this one include the previous version of their key (etcd's `prev_kv`).
     pub previous_after: Option<Revision>,
 }
 
@@ -51,8 +52,7 @@ pub struct StoreEvent {
 /// inline.
 pub type StoreEvents = SmallVec<StoreEvent, 1>;
 
-/// The work that is left in the current time slice. A read makes some progress even with an empty
-/// budget.
+/// The work that a watch stream may still do before it must yield to other tasks. A read makes some progress even with an empty budget.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkBudget {
     /// The number of events and keys that may still be visited.
@@ -159,7 +159,7 @@ impl Store {
         self.retention.last_trimmed.next()
     }
 
-    /// Returns the events in memory from `cursor` on, including those of a paused command.
+    /// Returns the events in memory from `cursor` on, including those of a command that is only partly applied.
     pub fn events_from(&self, cursor: EventCursor) -> impl ExactSizeIterator<Item = &Version> {
         let later = self.events_after(cursor.revision.prev()).len();
         self.events.iter_from(self.events.len() - later.saturating_sub(cursor.offset))
@@ -192,9 +192,10 @@ impl Store {
         }
 
         let mut events = StoreEvents::new();
-        let is_complete = match filter.range_end.is_empty() {
-            true => self.read_key_events(filter, cursor, last, budget, &mut events),
-            false => self.read_range_events(filter, cursor, last, budget, &mut events),
+        let is_complete = if filter.range_end.is_empty() {
+            self.read_key_events(filter, cursor, last, budget, &mut events)
+        } else {
+            self.read_range_events(filter, cursor, last, budget, &mut events)
         };
         if is_complete {
             cursor.advance_to(last.next());
@@ -216,7 +217,7 @@ impl Store {
         let mut versions = self.versions_from(newest, cursor.revision).peekable();
         while let Some(version) = versions.next_if(|version| version.revision() <= last) {
             events.extend(self.visit_event(version, filter, budget));
-            // Stop only between revisions: the cursor cannot point into the versions of one key.
+            // A key can have several versions at one revision. Stop only after the last of them, because a single-key read does not use the cursor's offset, and would repeat them.
             if versions.peek().is_some_and(|next| next.revision() == version.revision()) {
                 continue;
             }
@@ -240,14 +241,13 @@ impl Store {
     ) -> bool {
         let first = self.events.len() - self.events_from(*cursor).len();
         let end = self.events.len() - self.events_after(last).len();
-        // Watch streams that are offloaded to workers read all keys with their previous values, so
-        // prefetching those values pays off. Any other filter may match only a few of the next
-        // events.
+        // When worker threads serve watch streams, the events for them are read with one filter: all keys, with their previous values. Prefetching those values pays off for that filter. Any other may match only a few of the next events.
         let wants_all_previous =
             filter.previous_after.is_some() && *filter.key == [0] && *filter.range_end == [0];
 
         let parts = self.events.slices(first..end);
         let mut positions = parts.flat_map(|part| candidates(part, filter, &self.work));
+        // Finding the next position may search or sort a block's index, which counts against the budget.
         while let work_before = self.work()
             && let Some(at) = positions.next()
         {

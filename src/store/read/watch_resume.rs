@@ -4,11 +4,9 @@
 //! as compacted. The leader here compacts automatically, and that must not break the watches whose
 //! keys did not change.
 //!
-//! Every change between the watch's start and the compacted revision leaves evidence. A put is
-//! still the key's version at the compacted revision, unless a later change has replaced it. A
-//! delete stays as a tombstone until it is trimmed, and then moves to the summary of deletes
-//! (`delete_summary.rs`). The check therefore reads the keys first and the summary last, so that it
-//! cannot miss a delete that is trimmed in between.
+//! Every change between the watch's start and the compacted revision leaves evidence. A put is still the key's version at the compacted revision, unless a later change has replaced it. A delete stays among the keys as a *tombstone*, a version without a value, until the store frees it. It then moves to the *summary of deletes* (`delete_summary.rs`), a short list of key ranges that cover the freed deletes.
+//!
+//! The check runs in steps, and the store may free a tombstone between two of them. The check therefore reads the keys first and the summary last, so that it finds each delete in one of the two.
 
 use super::range::upper_bound;
 use super::watch_events::{EventFilter, WorkBudget};
@@ -64,21 +62,17 @@ impl Store {
         budget: &mut WorkBudget,
     ) -> Option<ResumeOutcome> {
         let work_before = self.work();
-        let outcome =
-            self.check_keys(check, filter, self.work.after(budget.visits)).map(|missed_nothing| {
-                if missed_nothing
-                    && !self.delete_summary.may_have_delete(
-                        &filter.key,
-                        &filter.range_end,
-                        check.start,
-                        &self.work,
-                    )
-                {
-                    ResumeOutcome::At { next: check.compacted.next(), put: check.put.take() }
-                } else {
-                    ResumeOutcome::Missed
-                }
-            });
+        let pause_at = self.work.after(budget.visits);
+        let outcome = self.check_keys(check, filter, pause_at).map(|keys_are_unchanged| {
+            let summary = &self.delete_summary;
+            let may_have_missed = !keys_are_unchanged
+                || summary.may_have_delete(&filter.key, &filter.range_end, check.start, &self.work);
+            if may_have_missed {
+                ResumeOutcome::Missed
+            } else {
+                ResumeOutcome::At { next: check.compacted.next(), put: check.put.take() }
+            }
+        });
         budget.spend((self.work() - work_before) as usize, 0);
         outcome
     }

@@ -16,8 +16,7 @@ pub(super) fn expected_value(compare: &Compare) -> &[u8] {
     }
 }
 
-/// Evaluates a compare against the `version` of one key. For a missing key, the version number, the
-/// revisions and the lease count as 0.
+/// Evaluates a compare against the stored `version` of one key, which is `None` if the key is missing. For a missing key, etcd's version number (the count of writes), the revisions and the lease count as 0.
 pub(super) fn evaluate_compare(
     compare: &Compare,
     version: Option<&Version>,
@@ -42,9 +41,7 @@ pub(super) fn evaluate_compare(
         (CompareTarget::Lease, _) => number(|item| item.lease).cmp(&expected),
         (CompareTarget::Value, Some(version)) => {
             let expected = expected_value(compare);
-            // Verify the checksum only if the stored value is not much longer than the operand.
-            // Verification reads the whole value, so a small request could otherwise force the
-            // store to read gigabytes.
+            // Check the stored value for memory corruption, but only if it is not much longer than the operand. The check reads the whole value, so a small request could otherwise force the store to read gigabytes.
             if version.value_bytes() <= expected.len() + COMPARED_BYTES_PER_UNIT {
                 store.verify_version(version);
             }

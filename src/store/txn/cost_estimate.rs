@@ -4,9 +4,9 @@
 //! Writes ahead of it in the log may change the result of its compares, so both branches are
 //! counted.
 //!
-//! Apply also limits each transaction, by a charge that depends only on replicated state
-//! (`planner.rs`). The formula for that charge cannot change within a released format, so work that
-//! it overlooks is limited here instead ([`Store::check_uncharged_work`]).
+//! There is a second limit when the transaction is applied. It is *charged* for the keys that it visits, by a formula that depends only on replicated state (`planner.rs`), and is rejected if the charge is too high. That formula cannot change within a released log format, so work that it overlooks is limited here instead ([`Store::check_uncharged_work`]).
+//!
+//! The estimate has a cost of its own, which it measures on the *work meter*, the store's running count of visited keys.
 //!
 //! A put with `ignore_value` copies a value that is not in the log, and whose size is unknown until
 //! the put is applied. It is therefore counted as the largest possible value. As a result, a member
@@ -29,9 +29,7 @@ use crate::types::{MAX_TXN_BYTES, StoreFormat};
 
 /// The maximum number of bytes that a transaction may read.
 const MAX_READ_BYTES: usize = MAX_TXN_VISITS * VISIT_BYTES;
-/// The maximum number of tombstones that a transaction may skip in reads at past revisions. The
-/// range with the most tombstones is not counted, because skipping them once is cheaper than their
-/// delete was.
+/// The maximum number of tombstones (deleted keys that are still in the index) that a transaction may skip in reads at past revisions. The range with the most tombstones is not counted, because skipping them once costs less than deleting them did.
 const MAX_SKIPPED_TOMBSTONES: usize = 4 * MAX_TXN_VISITS;
 
 /// The estimated cost of a transaction on the current data.
@@ -80,9 +78,7 @@ impl Store {
         (keys <= MAX_TXN_VISITS).then_some(TxnCost { keys, bytes, has_ranges })
     }
 
-    /// Limits the work that apply does not charge a transaction for: skipping tombstones in reads
-    /// at past revisions, and sorting by value in older formats. The check itself takes up to
-    /// [`MAX_TXN_VISITS`] work units.
+    /// Rejects a transaction before it is proposed if it has too much of the work that the cost limit at apply time overlooks: skipping deleted keys in reads at past revisions, and sorting by value in older formats. The check itself visits up to [`MAX_TXN_VISITS`] keys.
     ///
     /// # Errors
     /// When the transaction would delay the writes of all members for too long.
@@ -98,7 +94,7 @@ impl Store {
                 let end = upper_bound(&range.range_end);
                 let deleted = self.sorted_index().count_with_tombstones(start, end, &self.work)
                     - self.count_live(start, end);
-                skipped = skipped + deleted;
+                skipped += deleted;
                 max_skipped = max_skipped.max(deleted);
             }
 
@@ -188,6 +184,7 @@ impl CostEstimator<'_> {
         Some(())
     }
 
+    /// Adds the keys that a read visits, and the size of its response. Returns `None` if the estimate is abandoned.
     fn add_read(&mut self, range: &RangeRequest) -> Option<()> {
         if range.range_end.is_empty() && range.revision <= 0 {
             // Every Kubernetes update contains such a single-key read, so this path avoids
@@ -205,17 +202,19 @@ impl CostEstimator<'_> {
         let is_range = !range.range_end.is_empty();
         self.sum.has_ranges |= is_range;
         if is_range && range.revision > 0 {
-            // At a past revision, apply counts all keys that the range may have had, regardless of
-            // the limit.
+            // At a past revision, the transaction is charged for all keys that the range may have had, regardless of the request's limit.
             let end = upper_bound(&range.range_end);
             self.sum.keys +=
                 self.store.sorted_index().count_with_tombstones(&range.key, end, &self.store.work);
         }
 
-        for delete in self.deletes.iter().take_while(|_| can_widen(range)) {
-            self.sum.keys += max_overlap(range, delete, self.store);
-            self.store.work.charge(1);
-            self.check_work_limit()?;
+        // Earlier deletes may remove keys from the range, so the read may have to go beyond its limit.
+        if can_widen(range) {
+            for delete in &self.deletes {
+                self.sum.keys += max_overlap(range, delete, self.store);
+                self.store.work.charge(1);
+                self.check_work_limit()?;
+            }
         }
 
         let is_complete = self.store.visit_range(

@@ -1,9 +1,7 @@
 //! Executes etcd transactions after they have been planned (`planner.rs`). Planning has checked
 //! everything, so execution cannot fail.
 //!
-//! Execution may pause between two operations, and within an operation on a range. All writes get
-//! the next revision, and the store advances to that revision only after the last write. Readers
-//! therefore see all of the writes or none.
+//! Execution counts its effort on the store's *work meter*. When the meter reaches the caller's `pause_at`, execution *pauses* and is resumed later. It may pause between two operations, and within an operation on a range. All writes get the next revision, and the store advances to that revision only after the last write. Readers therefore see all of the writes or none.
 
 pub(super) mod compare;
 pub(super) mod cost_estimate;
@@ -73,6 +71,7 @@ pub(super) enum TxnStep {
     Begin {
         succeeded: bool,
     },
+    /// Ends the innermost transaction, and adds its response to that of the enclosing one.
     End,
     Put(PutRequest),
     Delete(DeleteRangeRequest),
@@ -251,8 +250,7 @@ impl Store {
         None
     }
 
-    /// Appends `versions` to a response. Large values are shared rather than copied here, but are
-    /// still charged, because the transport will copy them.
+    /// Appends `versions` to a response. Large values are shared rather than copied here, but still count as work, because the transport will copy them.
     fn add_messages(
         &self,
         versions: &[Version],
@@ -265,6 +263,7 @@ impl Store {
         if kvs.is_empty() { *kvs = added } else { kvs.extend(added) }
     }
 
+    /// Executes a put at revision `at`. With `ignore_value` or `ignore_lease`, the value or the lease is taken from the key's previous version.
     fn execute_put(&mut self, request: &PutRequest, at: Revision, responds: bool) -> PutResponse {
         let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
         let hash = self.newest.hash(key);
@@ -275,13 +274,18 @@ impl Store {
 
         let previous = self.get(key).cloned();
         // Verify a value before it is copied, or corrupt bytes would get a new, valid checksum.
-        previous.iter().filter(|_| *ignore_value).for_each(|copied| self.verify_version(copied));
+        if *ignore_value && let Some(copied) = &previous {
+            self.verify_version(copied);
+        }
         let kept = previous.as_ref().map(Version::fields);
-        let value = match kept.filter(|_| *ignore_value) {
-            Some(kept) => kept.value.unwrap_or_default(),
-            None => value,
+        let value = match kept {
+            Some(kept) if *ignore_value => kept.value.unwrap_or_default(),
+            _ => value,
         };
-        let lease = kept.filter(|_| *ignore_lease).map_or(*lease, |kept| kept.lease);
+        let lease = match kept {
+            Some(kept) if *ignore_lease => kept.lease,
+            _ => *lease,
+        };
         self.put(hash, key, value, lease, at);
 
         let mut returned = Vec::new();
@@ -317,7 +321,7 @@ impl Store {
         };
 
         let next = if versions.len() > max_keys { versions.pop() } else { None };
-        // Keys that are already deleted are skipped, but visiting their tombstones is charged.
+        // Drop the keys that are already deleted from the batch. Visiting them still counts as work.
         self.work.charge(1 + versions.extract_if(.., |version| version.is_deleted()).count());
         if !versions.is_empty() {
             execution.revision = at;

@@ -7,13 +7,11 @@
 //!                 a nested transaction: compare ──> ...
 //! ```
 //!
-//! A transaction is [charged](TxnPlanner::charge) for the keys that it visits, and rejected if the
-//! charge exceeds a limit. All members must reject the same transactions, so the charge depends
-//! only on replicated state, and its formula is part of the log format.
+//! A read's limit is *widened* (raised) by the number of keys that the transaction's earlier deletes may remove from its range, because planning sees the store before those deletes.
 //!
-//! The actual work differs between members, and is counted separately on the store's work meter.
-//! Each loop over keys pauses when the meter reaches the caller's limit, and leaves a
-//! [`PlannerTask`] from which to continue.
+//! A transaction is [*charged*](TxnPlanner::charge) one *visit* for each key that it reads in a range, and rejected if the charge exceeds a limit. All members must reject the same transactions, so the charge depends only on replicated state, and its formula is part of the log format.
+//!
+//! The actual work differs between members, and is counted separately on the store's *work meter* (`store.work`), which never rejects anything. Each loop over keys pauses when the meter reaches the caller's `pause_at`, and leaves a [`PlannerTask`] from which to continue.
 //!
 //! Only the member that received the request builds the response.
 
@@ -37,7 +35,7 @@ use crate::store::work_meter::{KEY_TESTS_PER_UNIT, VISIT_BYTES};
 use crate::store::{Store, StoreError, TxnResponseMode, Version};
 use crate::types::{Revision, StoreFormat};
 
-/// The maximum number of key visits that one transaction may be charged for.
+/// The maximum number of keys that one transaction may visit. A large value counts as several keys.
 pub const MAX_TXN_VISITS: usize = 1 << 16;
 /// The maximum number of bytes that a writing transaction may be charged for sorting by value. Each
 /// value is charged once per step of a binary search among the results so far. The limit is high
@@ -108,8 +106,7 @@ struct TxnRead {
     limit: i64,
     /// The response size at which the read stops early, because the transaction will be rejected.
     max_bytes: usize,
-    /// The key visits charged for this read. Each of them also pays for [`VISIT_BYTES`] of the
-    /// response.
+    /// The number of keys that this read has been charged for. Each also covers [`VISIT_BYTES`] of the response, so only a response beyond that size is charged further.
     visits: usize,
     stage: ReadStage,
 }
@@ -137,8 +134,7 @@ impl TxnPlanner {
         mode: TxnResponseMode,
         store: &Store,
     ) -> TxnPlanner {
-        // A transaction of plain reads is not logged and delays no write, so its sorts are not
-        // limited.
+        // A transaction that only has range reads does not go through the log and delays no write, so its sorts are not limited.
         let limits_sorts = store.format >= StoreFormat::METERED_SORTS && !has_only_ranges(&request);
         TxnPlanner {
             revision: store.revision,
@@ -378,8 +374,7 @@ impl TxnPlanner {
 
         match store.read_as_of(range.clone(), self.revision) {
             Ok(mut reading) => {
-                // Without a limit, sorting does not change the response's size. Skip it unless this
-                // read's results become the response.
+                // Without a limit, sorting does not change the response's size. So skip the sort, unless the results found during planning will be used as the response.
                 reading.results.is_unsorted =
                     limit <= 0 && (delete.is_some() || !self.reuses_results());
                 let stage = if is_range { ReadStage::Widen(0) } else { ReadStage::Charge };
@@ -431,9 +426,7 @@ impl TxnPlanner {
             }
             ReadStage::Charge => {
                 let is_complete = store.visit_range(reading, pause_at, *max_bytes, counting);
-                // The sort charge only grows, so checking it at every pause rejects the same
-                // transactions as checking it at the end. Members that pause at different points
-                // still agree.
+                // The cost of sorting only grows. Checking it against its limit at every pause therefore rejects the same transactions as checking it at the end, and members that pause at different points still agree.
                 let left_bytes = self.sort_bytes_left.checked_sub(reading.results.compared_bytes);
                 let left_bytes = left_bytes.ok_or(StoreError::LargeTxn)?;
                 if !is_complete {
@@ -468,7 +461,7 @@ impl TxnPlanner {
         Ok(())
     }
 
-    /// Returns the number of keys at which the count for a read of a past revision may stop.
+    /// Returns the number of keys at which the count for a read of a past revision may stop: either the range cannot have had more, or the transaction is rejected anyway.
     fn max_past_visits(&self, reading: &RangeRead, store: &Store) -> usize {
         // Each later event may have deleted a key of the range, so the past range had at most the
         // current keys plus one per event.
@@ -529,9 +522,7 @@ fn count_past(
     paused.map(copy_key)
 }
 
-/// Returns whether all top-level operations are range reads. A nested transaction never counts,
-/// even if it only reads: earlier releases log such a transaction, so its limits are part of the
-/// log format.
+/// Returns whether all top-level operations are range reads. Returns false for a nested transaction, even if it only reads. Earlier releases send such a request through the log, so the limits that apply to it are part of the log format and must not change.
 fn has_only_ranges(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
     operations.all(|operation| matches!(operation.request, Some(Request::RequestRange(_))))

@@ -1,9 +1,9 @@
 //! Runs read-only transactions without going through the log. Each sees a single revision while
 //! writes continue.
 //!
-//! A small transaction runs in one step. For a large one, the store only chooses the branches, and
-//! the caller reads their ranges as ordinary range requests. That delays no write, so the limits on
-//! logged transactions do not apply.
+//! A small transaction runs in one step. For a large one, the store only chooses the branches, and the caller reads their ranges as ordinary range requests. That delays no write, so the limits on logged transactions do not apply. Meanwhile a *hold* keeps the store from freeing the old versions that the transaction may read.
+//!
+//! `max_work` limits the effort of one call, in units of one visited key.
 
 use super::RunningTxn;
 use super::planner::TxnPlanner;
@@ -44,9 +44,7 @@ impl Store {
         (ReadOnlyTxn(RunningTxn::Planning(TxnPlanner::without_reads(request, self))), hold)
     }
 
-    /// Continues a read-only transaction for about `max_work`. Its versions must still be
-    /// [held](Store::is_held). Once the branches are chosen, returns the response with empty
-    /// ranges, and the revision at which the caller must read those ranges.
+    /// Continues a read-only transaction for about `max_work`. The hold from [`begin_query`](Store::begin_query) must still be [in effect](Store::is_held). Returns `None` until the branches are chosen. Then returns the response with empty ranges, and the revision at which the caller must read those ranges.
     ///
     /// # Errors
     /// When the transaction reads a compacted or a future revision.

@@ -20,9 +20,7 @@ static AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES + 1] = [u8::MAX; MAX_KEY_BYTES + 1];
 
 /// The size limits of a transaction.
 ///
-/// A member checks its configured limits before it proposes a transaction. Apply checks only the
-/// fixed limits [of the log format](TxnLimits::for_format), so that members with different settings
-/// do not diverge.
+/// A member checks its configured limits before it proposes a transaction. When a transaction is applied, only the fixed limits [of the log format](TxnLimits::for_format) are checked, so that members with different settings do not diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxnLimits {
     /// The maximum encoded size.
@@ -37,7 +35,7 @@ impl TxnLimits {
     /// The highest limits that can be configured.
     pub const CEILING: TxnLimits = TxnLimits { bytes: MAX_TXN_BYTES, operations: 1 << 16 };
 
-    /// Returns the limits that apply enforces on logged transactions in `format`.
+    /// Returns the limits that all members enforce when they apply a transaction in `format`.
     #[must_use]
     pub fn for_format(format: StoreFormat) -> TxnLimits {
         if format < StoreFormat::LARGE_TXNS { TxnLimits::DEFAULT } else { TxnLimits::CEILING }
@@ -60,8 +58,7 @@ impl TxnLimits {
     }
 }
 
-/// Validates a transaction, including nested ones. Returns the [work](crate::store::Store::work)
-/// that the validation took, for the caller to charge.
+/// Validates a transaction, including nested ones. Returns the [work](crate::store::Store::work) that the validation took, for the caller to add to the store's total.
 ///
 /// # Errors
 /// When a key or an option is invalid, or the transaction writes a key twice.
@@ -75,6 +72,7 @@ pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, Store
     if writes > 1 {
         WriteSet::of_txn(request, StoreFormat::LATEST)?;
     }
+    // Four checked operations or writes count as one unit of work.
     Ok((limits.max_total_operations() - remaining + writes) / 4)
 }
 
@@ -257,16 +255,13 @@ impl WriteSet {
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let nested = WriteSet::of_txn(txn, format)?;
+                    // The puts that the nested transaction must not delete. Older formats also protect those of earlier nested transactions.
                     let protected =
                         if format < StoreFormat::PUT_THEN_DELETE { &all } else { &direct };
-                    let is_valid = !nested
-                        .puts
-                        .iter()
-                        .any(|key| all.puts.contains(key) || all.is_deleted(key))
-                        && !nested
-                            .deletes
-                            .iter()
-                            .any(|(start, end)| protected.has_put_in(start, end));
+                    let has_put_conflict =
+                        nested.puts.iter().any(|key| all.puts.contains(key) || all.is_deleted(key));
+                    let is_valid = !has_put_conflict
+                        && !nested.deletes.iter().any(|(start, end)| protected.has_put_in(start, end));
                     all.extend(nested);
                     is_valid
                 }
@@ -282,7 +277,9 @@ impl WriteSet {
 
     fn extend(&mut self, other: WriteSet) {
         self.puts.extend(other.puts);
-        other.deletes.into_iter().for_each(|(start, end)| self.add_delete(start, end));
+        for (start, end) in other.deletes {
+            self.add_delete(start, end);
+        }
     }
 
     /// Adds a deleted range, and merges it with the ranges that it overlaps or touches.
@@ -290,7 +287,8 @@ impl WriteSet {
         while start < end {
             let before = self.deletes.range::<Bytes, _>(..=&end).next_back();
             let Some((first, last)) = before.filter(|(_, last)| **last >= start) else {
-                return drop(self.deletes.insert(start, end));
+                self.deletes.insert(start, end);
+                return;
             };
             let first = first.clone();
             end = end.max(last.clone());

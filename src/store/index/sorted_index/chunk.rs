@@ -1,5 +1,6 @@
-//! One chunk of the sorted index: up to a few hundred adjacent keys, with flags that mark the
-//! tombstones.
+//! One chunk of the sorted index: up to a few hundred adjacent keys, with flags that mark the tombstones.
+//!
+//! The index holds the newest version of every key. For a deleted key that is a *tombstone*; all other keys are *live*. Versions are stored behind pointers, so the flags let a reader count or skip tombstones without a cache miss for each.
 
 use std::ops::Range;
 
@@ -89,9 +90,7 @@ impl IndexChunk {
         self.deleted[position] = is_deleted;
     }
 
-    /// Returns the versions at the positions in `part`. If no key was created or deleted after
-    /// `revision`, tombstones are skipped. The chunk's last version is never skipped, so that the
-    /// reader can pause there.
+    /// Returns the versions at the positions in `part`, for a read at `revision`. If no key was created or deleted after `revision`, tombstones are skipped. The chunk's last version is never skipped, because a reader can only pause at a returned version.
     pub(super) fn versions_in(
         &self,
         part: Range<usize>,
@@ -140,6 +139,7 @@ impl IndexChunk {
         from + step / 2 + candidates.partition_point(is_before)
     }
 
+    /// Returns the position of `key`, or as an error the position at which it would be inserted.
     pub(super) fn position(&self, key: &[u8]) -> Result<usize, usize> {
         self.versions.binary_search_by(|version| version.key().cmp(key))
     }

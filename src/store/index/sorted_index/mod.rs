@@ -5,15 +5,15 @@
 //! keys:
 //!
 //! ```text
-//!   ""  -> [ a  b  d  f ]  4 live        A count adds up a whole chunk in one step, and a
-//!   "g" -> [ g  h  k ]     2 live        whole run of chunks (a section) too.
+//!   bound    chunk
+//!   ""  -> [ a  b  d  f ]  4 live
+//!   "g" -> [ g  h  k ]     2 live
 //!   "m" -> [ m  q  z ]     3 live
 //! ```
 //!
-//! A deleted key keeps its tombstone in the index until the delete is compacted, because reads at
-//! earlier revisions must still find the key. Each chunk flags its tombstones, so that a read at
-//! the current revision skips them without loading them. A second map lists only the chunks with
-//! live keys, so that such a read skips chunks of tombstones entirely.
+//! A chunk is found by its *bound*, the lowest key that may belong to it. A *section* is a run of adjacent chunks with its own totals. Counting the keys of a range takes one step for each chunk or section that the range covers completely.
+//!
+//! A deleted key keeps a *tombstone*, a version without a value, in the index until the delete is compacted, because reads at earlier revisions must still find the key. Each chunk flags its tombstones, so that a read at the current revision skips them without loading them. A second map lists only the chunks with live keys, so that such a read skips chunks of tombstones entirely.
 
 mod chunk;
 mod sections;
@@ -270,7 +270,7 @@ impl SortedIndex {
             for at in 0..chunk.versions.len() {
                 if let Some((_, delete)) = pairs.next_if(|(old, _)| old.ptr_eq(&chunk.versions[at]))
                 {
-                    chunk.live = chunk.live - 1;
+                    chunk.live -= 1;
                     chunk.live_since = delete.revision();
                     chunk.versions[at] = delete;
                     chunk.set_deleted(at, true);
@@ -321,6 +321,7 @@ impl SortedIndex {
         let previous = downwards.next();
         let next = self.bounds.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
 
+        // Try the pair with the previous chunk first, then the pair with the next one.
         let len = |number: &usize| self.chunks[*number].versions.len();
         let mut pairs = previous.zip(own).into_iter().chain(own.zip(next));
         let small = pairs.find(|((_, lower), (_, upper))| {
@@ -349,9 +350,7 @@ impl SortedIndex {
         self.range_at(start, end, Revision(0))
     }
 
-    /// Like [`range`](SortedIndex::range), but skips most keys that were deleted at or before
-    /// `revision`. The last key of each visited chunk is always returned, so that a reader can
-    /// pause while it skips millions of tombstones.
+    /// Like [`range`](SortedIndex::range), but skips most keys that were deleted at or before `revision`. The last key of each visited chunk is always returned. A reader can only pause at a returned key, and could otherwise skip millions of tombstones without a pause.
     pub(in crate::store) fn range_at<'a>(
         &'a self,
         start: &'a [u8],
@@ -442,7 +441,8 @@ impl SortedIndex {
         end: Option<&[u8]>,
         revision: Revision,
     ) -> impl DoubleEndedIterator<Item = (&'a SmallKey, &'a IndexChunk)> + use<'a> {
-        let first = &self.chunk_of(start).0[..];
+        let (first, _) = self.chunk_of(start);
+        let first = &first[..];
         let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(first)));
         let bounds = if revision >= self.emptied_at { &self.live_bounds } else { &self.bounds };
         let bounds = bounds.range::<[u8], _>((Bound::Included(first), end));

@@ -1,5 +1,6 @@
-//! Counts the keys in a range of the sorted index quickly, by keeping totals for *sections*: runs
-//! of adjacent chunks.
+//! Counts the keys in a range of the sorted index quickly, by keeping totals for *sections*: runs of adjacent chunks.
+//!
+//! A *chunk* holds up to a few hundred adjacent keys, and is identified by its lower *bound*. A key is *live* unless its newest version is a *tombstone*, which records a delete. A count charges its effort to the *work meter*, a counter that tells it when to pause.
 //!
 //! ```text
 //!   sections   |   9,100 live   |   12,400 live   |   10,800 live   |
@@ -52,9 +53,9 @@ impl IndexSection {
 }
 
 impl SortedIndex {
-    /// Counts the keys in a range that existed at `revision`. In chunks that have changed since
-    /// then, `was_live` decides for each key. If the meter reaches `pause_at`, returns the partial
-    /// count and the key at which to continue.
+    /// Counts the keys in a range that existed at `revision`. In chunks that have changed since then, it calls `was_live` with each key's newest version to decide that.
+    ///
+    /// Returns the count, and `None` if it is complete. If the work meter reaches `pause_at` first, returns the partial count and the key at which to continue.
     pub(in crate::store) fn count<'a>(
         &'a self,
         (start, end): KeyBounds<'a>,
@@ -65,7 +66,7 @@ impl SortedIndex {
     ) -> (usize, Option<&'a [u8]>) {
         meter.charge(1);
         let mut count = 0;
-        let mut has_visited = false;
+        let mut has_counted_key_by_key = false;
         let mut sections = self.sections_of((start, end), meter);
         while let Some((range, whole)) = sections.next() {
             if let Some(section) = whole.filter(|section| section.live_since <= revision) {
@@ -74,7 +75,8 @@ impl SortedIndex {
                 // Millions of tombstones may follow this empty section. Jump over them to the next
                 // chunk that has a live key.
                 if section.live == 0 && revision >= self.emptied_at {
-                    let next = self.chunks_of(range.0, end, revision).next();
+                    let (section_start, _) = range;
+                    let next = self.chunks_of(section_start, end, revision).next();
                     let Some((next, _)) = next else { break };
                     sections = self.sections_of((next, end), meter);
                 }
@@ -82,7 +84,7 @@ impl SortedIndex {
             }
 
             for (bound, chunk, part) in self.parts_of(range, revision, meter) {
-                if has_visited && meter.total() >= pause_at {
+                if has_counted_key_by_key && meter.total() >= pause_at {
                     return (count, Some(bound));
                 }
                 if chunk.live_since <= revision {
@@ -90,7 +92,7 @@ impl SortedIndex {
                 } else {
                     meter.charge(part.len());
                     count += chunk.versions[part].iter().filter(|newest| was_live(newest)).count();
-                    has_visited = true;
+                    has_counted_key_by_key = true;
                 }
             }
         }
