@@ -14,10 +14,10 @@ pub enum BackupError {
     /// The data is intact, but beyond a limit of the target, of this machine or of this release.
     #[error("{0}")]
     Limit(String),
-    /// The bump would leave too few revisions.
+    /// The revision bump of a restore would leave too few revisions for later writes.
     #[error(transparent)]
     Bump(#[from] BumpError),
-    /// The requested revision, given here, is already compacted in the base backup.
+    /// The requested revision, given here, is already compacted in the full backup from which an archive would restore it.
     #[error("the base has compacted revision {0}; restore a later one")]
     Compacted(u64),
     /// The file is in neither mökv's nor etcd's format.

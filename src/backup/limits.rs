@@ -61,18 +61,18 @@ pub(super) struct OversizedKeys(BTreeMap<u64, (OversizedKey, u64)>);
 impl OversizedKeys {
     /// Adds the next version of the history.
     pub(super) fn add(&mut self, item: &KeyValue) {
-        match OversizedKey::of(&item.key, &item.value).filter(|_| item.version > 0) {
-            Some(oversized) => {
-                _ = self.0.insert(hash(&item.key), (oversized, item.mod_revision.cast_unsigned()))
-            }
-            None if self.0.is_empty() => {}
-            None => _ = self.0.remove(&hash(&item.key)),
+        let is_put = item.version > 0;
+        if is_put && let Some(oversized) = OversizedKey::of(&item.key, &item.value) {
+            self.0.insert(hash(&item.key), (oversized, item.mod_revision.cast_unsigned()));
+        } else if !self.0.is_empty() {
+            self.0.remove(&hash(&item.key));
         }
     }
 
     /// Returns one of the oversized keys as an example, and their total number.
     pub(super) fn example(&self) -> Option<(&OversizedKey, usize)> {
-        Some((&self.0.values().min()?.0, self.0.len()))
+        let (example, _) = self.0.values().min()?;
+        Some((example, self.0.len()))
     }
 
     /// Returns the last revision that wrote one of the keys, or 0.

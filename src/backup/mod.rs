@@ -7,9 +7,7 @@
 //!     (replay)                       target
 //! ```
 //!
-//! Each source is read as a sequence of snapshot parts, in several passes, so that no value stays
-//! in memory. The readers only verify the data. All decisions about limits, memory, history, store
-//! format and leases are made in `plan`.
+//! Each source is read as a sequence of *snapshot parts* (a header, batches of key versions, leases, users, a footer), in several passes, so that no value stays in memory. The readers only verify the data. All decisions about limits, memory, history, store format and leases are made in `plan`. The *target* is the member or file that receives the data. The *log* holds the changes after a backup, and comes from an `archive`.
 //!
 //! A file here is any `Read + Seek`. Paths, buckets and clocks are handled by `server::backup` and
 //! `cli`.

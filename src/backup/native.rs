@@ -1,7 +1,7 @@
 //! Reads a backup in mökv's format: a snapshot as on disk (`storage/snapshot`), and then its
 //! SHA-256.
 //!
-//! A snapshot in a data directory has no SHA-256, and can be restored too.
+//! A snapshot consists of blocks of a fixed size. They decode to *parts*: a header, batches of key versions, leases, users and a footer. A snapshot in a data directory has no SHA-256, and can be restored too.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -74,6 +74,7 @@ impl NativeBackupDecoder {
     }
 }
 
+/// Reads a backup file in mökv's format, in as many passes as the caller needs.
 pub(super) struct NativeBackupReader<R> {
     file: R,
     len_bytes: u64,
@@ -111,7 +112,9 @@ impl<R: Read + Seek> NativeBackupReader<R> {
                     scan.revision = meta.revision.0;
                 }
                 SnapshotPart::Items(items) => {
-                    items.iter().for_each(|item| scan.stats.estimate(item))
+                    for item in &items {
+                        scan.stats.estimate(item);
+                    }
                 }
                 SnapshotPart::Leases(leases) => scan.lease_count += leases.len(),
                 SnapshotPart::Auth(auth) => scan.is_auth_enabled |= auth.is_enabled,
@@ -123,6 +126,7 @@ impl<R: Read + Seek> NativeBackupReader<R> {
         self.finish().map(|(summary, hash)| (summary, hash, scan))
     }
 
+    /// Returns the next part, reading as much of the file as that takes, or `None` at its end.
     fn decode(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
         loop {
             let part = self.decoder.next_part()?;

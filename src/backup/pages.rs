@@ -1,8 +1,6 @@
 //! Lists the keys that a backup has at one revision, in their order and in bounded memory.
 //!
-//! A backup has its versions in the order of their revisions, so each page takes a pass over all of
-//! it. A pass keeps the lowest keys that fit, and the next one begins with the first key that did
-//! not.
+//! The keys are returned in *pages*, each of which fits into a memory limit. A backup has its versions in the order of their revisions, so each page takes a pass over all of it. A pass keeps the lowest keys that fit, and the next one begins with the first key that did not.
 
 use std::collections::BTreeMap;
 
@@ -35,6 +33,7 @@ pub struct BackupKeyPage {
     bytes: usize,
     /// The lowest key that did not fit into this page.
     end: Option<Bytes>,
+    /// The remaining time of each lease, by its id.
     seconds_left: BTreeMap<i64, u64>,
 }
 
@@ -63,6 +62,7 @@ impl<'a> BackupKeyPager<'a> {
         };
 
         let mut page = BackupKeyPage::default();
+        // An archive's log does not record lease renewals, so after a replay the remaining times are outdated, and each lease gets its whole TTL.
         let has_renewals = !backup.is_replayed();
         for part in backup.parts(progress)? {
             match part? {
@@ -73,7 +73,7 @@ impl<'a> BackupKeyPager<'a> {
                 }
                 SnapshotPart::Leases(leases) => {
                     for lease in leases {
-                        let left_ms = lease.left_ms.filter(|_| has_renewals);
+                        let left_ms = if has_renewals { lease.left_ms } else { None };
                         let seconds = left_ms.map_or(lease.ttl_s, |left_ms| left_ms / 1000);
                         page.seconds_left.insert(lease.id, seconds.min(lease.ttl_s).max(1));
                     }

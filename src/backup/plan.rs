@@ -1,12 +1,11 @@
-//! Decides what a restore or a conversion keeps, for every source.
+//! Decides what a restore or a conversion keeps. The data comes from a file of mökv, a file of etcd, or an archive, whose log of changes is *replayed* on top of such a file.
 //!
 //! | | data of mökv | data of etcd |
 //! |---|---|---|
 //! | keys beyond the memory limit | a warning, because only a running server can delete them | rejected |
 //! | store format | that of the file, unless a replayed log needs a later one | the latest |
 //!
-//! As much recent history is kept as fits into memory. None of mökv's limits applies if the target
-//! is a file for etcd.
+//! As much recent history is kept as fits into memory. None of mökv's limits applies if the target is a file for etcd. A restore may *bump* the revision, which raises it without a change so that clients never see it go back; that drops all history. The *store format* is the version of the features that the data may use.
 
 use super::error::BackupError;
 use super::scan::BackupScan;
@@ -20,7 +19,7 @@ pub struct RestoreTarget {
     pub kind: BackupFormat,
     /// The memory limit of a member of mökv.
     pub memory_bytes: usize,
-    /// The bump, by which the restore raises the revision.
+    /// The amount by which the restore raises the revision, so that clients never see it go back.
     pub bump: RevisionBump,
     /// True to leave out the keys that mökv cannot hold, instead of rejecting the backup.
     pub skips_oversized: bool,
@@ -56,11 +55,11 @@ pub struct RestorePlan {
     pub(super) format: StoreFormat,
     /// The number of live keys, for sizing the store's table, if the scan has counted them.
     pub(super) key_count: Option<usize>,
-    /// True if the source may have versions from before `first` that must be left out.
+    /// True if the source may have versions from before `first_revision` that must be left out.
     pub(super) compacts: bool,
+    /// True if keys beyond mökv's limits are kept, which only a file for etcd can do.
     pub(super) keeps_oversized: bool,
-    /// True if leases get their whole TTL again, and locks lose their claims. That is needed after
-    /// a replay, because an archive's log records neither renewals nor claims.
+    /// True if leases get their whole TTL again, and the claims (the records of the calls that wait for a lock) are dropped. That is needed after replaying an archive's log, which records neither renewals nor claims.
     pub(super) restarts_leases: bool,
 }
 
@@ -77,7 +76,7 @@ pub(super) fn plan(scan: &BackupScan, target: &RestoreTarget) -> Result<RestoreP
     };
 
     let first = match target.kind {
-        // A bump drops all history.
+        // A bump (a rise of the revision without a change) drops all history.
         _ if last > revision => last,
         BackupFormat::Etcd => compacted,
         // Drop the history before the last write of a skipped oversized key. Otherwise an earlier
@@ -87,8 +86,7 @@ pub(super) fn plan(scan: &BackupScan, target: &RestoreTarget) -> Result<RestoreP
             .max(stats.oversized.last_revision()),
     };
 
-    // Besides this restore's bump, the file may have an earlier one, to whose revision etcd has
-    // compacted. Both need the compacted revision just below the bumped one.
+    // The revision may be bumped (raised without a change) by this restore, or by an earlier one to whose revision etcd has compacted. In both cases, the store's compacted revision must lie just below the bumped one.
     let first = first.max(compacted);
     let is_bumped = last > revision || scan.bumped_to == Some(first);
     Ok(RestorePlan {
@@ -172,8 +170,7 @@ pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
 /// that would prevent a rollback.
 fn store_format(scan: &BackupScan) -> StoreFormat {
     match scan.format {
-        // The cluster may have raised its format after the base backup, so the replayed events may
-        // need the later one.
+        // The cluster may have moved to a later store format after the backup on which the archive's log is replayed, so the replayed events may need that format.
         Some(base) if scan.is_replayed => base.max(StoreFormat::AUTOMATIC),
         Some(base) => base,
         None => StoreFormat::LATEST,

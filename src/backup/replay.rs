@@ -1,4 +1,4 @@
-//! Continues a base backup with the later revisions from an archive's log.
+//! Continues a *base backup* (a full backup in an archive) with the later revisions from the archive's log. The result is read like a backup file, as a sequence of *snapshot parts*: a header, leases, batches of key versions, and a footer.
 //!
 //! The events are appended to the backup's history as versions. The transactions are not executed
 //! again, because a single revision can exceed every limit of a request, and can refer to a lease
@@ -81,9 +81,7 @@ impl BackupReplay {
         }
     }
 
-    /// Creates the leases of the live keys that were written after the first `base_versions`
-    /// versions, for which the base backup's own leases are valid. `ttls` has the TTLs that the log
-    /// recorded.
+    /// Creates the leases of the live keys that the log wrote. The first `base_versions` versions are skipped, because the backup has their leases. `ttls` has the TTLs that the log recorded.
     ///
     /// Returns the total number of leases, including those of the backup.
     pub(super) fn add_leases(

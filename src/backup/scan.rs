@@ -1,8 +1,7 @@
 //! Scans a backup to measure its live keys, its history, and the memory that both need in a store.
 //! A restore is planned from these statistics.
 //!
-//! A scan replays the versions without keeping their values, so it needs memory only for the name
-//! of each live key.
+//! A scan replays the versions without keeping their values, so it needs memory only for the name of each *live key*, one that exists at the last revision. A version is *oversized* if etcd accepted it, but it exceeds mökv's limits for a key or a value.
 
 use hashbrown::HashTable;
 
@@ -21,8 +20,7 @@ const SCANNED_KEY_BYTES: usize = 160;
 const INDEXED_KEY_BYTES: usize = 24;
 /// The memory that a store's history needs for each version, in addition to the version itself.
 const EVENT_BYTES: usize = 24;
-/// The minimum growth of the history between two checkpoints, and so the precision with which a
-/// restore trims the history.
+/// The minimum growth of the history between two samples in `VersionStats::checkpoints`, and so the precision with which a restore trims the history.
 const CHECKPOINT_BYTES: usize = 16 << 10;
 
 /// The results of scanning a backup, from which its restore is planned.
@@ -30,7 +28,7 @@ const CHECKPOINT_BYTES: usize = 16 << 10;
 pub(super) struct BackupScan {
     /// The store format of the file, or `None` for a file of etcd.
     pub(super) format: Option<StoreFormat>,
-    /// True if the source is a base backup plus the replayed log of an archive.
+    /// True if the source is a backup from an archive, plus the later changes from that archive's log.
     pub(super) is_replayed: bool,
     pub(super) is_auth_enabled: bool,
     /// The reason why mökv's store cannot hold the users and roles, if it cannot.
@@ -39,7 +37,7 @@ pub(super) struct BackupScan {
     pub(super) compacted: u64,
     /// The last revision of the source.
     pub(super) revision: u64,
-    /// The revision of the last revision bump, if this is a file of etcd that records one.
+    /// The revision to which an earlier restore raised the store without a change, if this is a file of etcd that records such a bump.
     pub(super) bumped_to: Option<u64>,
     /// True if `etcdutl` has bumped the file's revision, and no etcd has run on it since.
     pub(super) is_newly_bumped: bool,
@@ -61,8 +59,7 @@ pub(super) struct VersionStats {
     pub(super) live_bytes: usize,
     pub(super) max_value_bytes: usize,
     pub(super) oversized: OversizedKeys,
-    /// The oldest revision that a store can keep. Earlier revisions are compacted, or need an
-    /// oversized version that was later overwritten or deleted.
+    /// The oldest revision that a store can keep. Earlier revisions are compacted, or need a version beyond mökv's size limits that was later overwritten or deleted.
     first_revision: u64,
     /// The greatest revision that was scanned so far.
     last_revision: u64,
@@ -94,7 +91,9 @@ impl VersionStats {
         while let Some(part) = source.next_part()? {
             match part {
                 SnapshotPart::Items(items) => {
-                    items.iter().for_each(|item| stats.add(item, &mut keys))
+                    for item in &items {
+                        stats.add(item, &mut keys);
+                    }
                 }
                 SnapshotPart::Leases(part) => {
                     keys.lease_ids.extend(part.iter().map(|lease| lease.id))
@@ -125,19 +124,16 @@ impl VersionStats {
     fn add(&mut self, item: &KeyValue, keys: &mut LiveKeys) {
         let revision = item.mod_revision.cast_unsigned();
 
-        // At the start of a new revision, record a checkpoint if the history has grown enough since
-        // the last one.
+        // At the start of a new revision, sample the size of the history if it has grown enough since the last sample.
         if revision > self.last_revision {
-            if self.history_bytes
-                >= self.checkpoints.last().map_or(0, |checkpoint| checkpoint.1) + CHECKPOINT_BYTES
-            {
+            let sampled_bytes = self.checkpoints.last().map_or(0, |&(_, bytes)| bytes);
+            if self.history_bytes >= sampled_bytes + CHECKPOINT_BYTES {
                 self.checkpoints.push((self.last_revision, self.history_bytes));
             }
             self.last_revision = revision;
         }
 
-        // Measure the version as a store would hold it. An oversized version cannot be stored, so
-        // it has no size and no hash.
+        // Measure the version as a store would hold it. A version beyond mökv's size limits cannot be stored, so it has no size and no hash.
         let version = fits_limits(item).then(|| Version::from(item));
         let memory_bytes = version.as_ref().map_or(0, Version::memory_bytes);
         let state_hash = version.iter().map(Version::state_hash).sum();
@@ -170,11 +166,10 @@ impl VersionStats {
     pub(super) fn first_revision_within(&self, max_bytes: usize) -> u64 {
         let excess = self.history_bytes.saturating_sub(max_bytes.saturating_sub(self.live_bytes));
 
-        // Find the first checkpoint at which a compaction frees the excess. If there is none, keep
-        // no history.
+        // Find the first sampled revision at which a compaction frees the excess. If there is none, keep no history.
         let checkpoint =
             [(0, 0)].iter().chain(&self.checkpoints).find(|(_, bytes)| *bytes >= excess);
-        checkpoint.map_or(self.last_revision, |chosen| chosen.0).max(self.first_revision)
+        checkpoint.map_or(self.last_revision, |&(revision, _)| revision).max(self.first_revision)
     }
 }
 

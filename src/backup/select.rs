@@ -1,5 +1,4 @@
-//! Executes a restore plan: returns the snapshot parts of a source, compacted to the plan's first
-//! revision F.
+//! Executes a restore plan: returns the *snapshot parts* of a backup (its header, batches of key versions, leases, users and footer), compacted to the plan's first revision F.
 //!
 //! ```text
 //!   one pass up to F   finds the version of each key that is live at F
@@ -23,12 +22,14 @@ use crate::types::{HistoryStart, Revision, StoreFormat};
 /// to the end, because an error may still follow the footer.
 pub type SnapshotParts = Box<dyn Iterator<Item = Result<SnapshotPart, BackupError>> + Send>;
 
+/// Filters and adjusts the parts of a source as a restore plan requires.
 struct PartSelector {
     source: Box<dyn PartReader + Send>,
     plan: RestorePlan,
     /// The positions in the source of the versions that are live at the plan's first revision and
     /// were not read yet. They are in descending order, so the next one is last.
     live: Vec<u64>,
+    /// The number of versions that were read from the source so far.
     position: u64,
 }
 
@@ -76,7 +77,9 @@ impl PartSelector {
                 }
                 SnapshotPart::Items(items) if compacts => self.compact(items)?,
                 SnapshotPart::Leases(leases) if restarts_leases => {
-                    leases.iter_mut().for_each(|lease| lease.left_ms = None);
+                    for lease in leases {
+                        lease.left_ms = None;
+                    }
                 }
                 SnapshotPart::Claims(_) if restarts_leases => continue,
                 SnapshotPart::Footer if !self.live.is_empty() => {

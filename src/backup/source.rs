@@ -1,5 +1,6 @@
-//! Defines the traits and summary types that all sources of a restore share: files of mökv, files
-//! of etcd, and archives.
+//! Defines the traits and summary types that all sources of a restore share: files of mökv, files of etcd, and archives.
+//!
+//! Each source is read as a sequence of *snapshot parts*: a header, batches of key versions, leases, users, and a footer. A *pass* is one reading of that sequence from its start.
 
 use std::fmt;
 

@@ -67,8 +67,7 @@ pub struct PriorVersion {
 pub struct UndoScan {
     /// The revisions to undo.
     pub range: UndoRange,
-    /// True if the caller adds every change in the range. Keys without such a change then need no
-    /// entry.
+    /// True if the caller adds every change in the undo range. A key that had no such change then needs no entry in `keys`.
     has_changes: bool,
     keys: BTreeMap<Bytes, UndoKeyState>,
     bytes: usize,
@@ -90,6 +89,7 @@ struct PresentVersion {
     revision: u64,
     lease: i64,
     value_bytes: usize,
+    /// True if the value equals the one that the key had before the undo range.
     has_old_value: bool,
 }
 
@@ -209,8 +209,7 @@ impl UndoScan {
             let expected_revision = key.present.map_or(0, |present| present.revision);
             let is_written_later = match self.range.until {
                 None => key.present.is_some(),
-                // Compare for equality, which also works if the changes come from before a restore,
-                // so that the cluster's revisions differ from theirs.
+                // The changes may come from an archive of the cluster before a restore, so the present revisions cannot be ordered against `until`. Compare for equality instead: any other revision than that at the end of the range is a later write.
                 Some(_) if self.has_changes => {
                     key.is_changed_later || expected_revision != key.range_end_revision
                 }
@@ -240,15 +239,16 @@ impl UndoScan {
         !self.has_changes || self.keys.contains_key(key)
     }
 
+    /// Returns the state of a key, which is added if it is new. Fails once the memory limit is exceeded.
     fn entry(&mut self, key: &[u8]) -> Result<&mut UndoKeyState, UndoTooLarge> {
         if !self.keys.contains_key(key) {
             self.bytes += key.len() + KEY_OVERHEAD_BYTES;
             self.keys.insert(Bytes::copy_from_slice(key), UndoKeyState::default());
         }
-        self.keys
-            .get_mut(key)
-            .filter(|_| self.bytes <= self.limit_bytes)
-            .ok_or(UndoTooLarge(self.limit_bytes))
+        match self.keys.get_mut(key) {
+            Some(state) if self.bytes <= self.limit_bytes => Ok(state),
+            _ => Err(UndoTooLarge(self.limit_bytes)),
+        }
     }
 }
 

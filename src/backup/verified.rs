@@ -1,5 +1,6 @@
-//! Verifies a backup in either format, and restores it in three steps: scan the contents, plan what
-//! to keep, and select those parts.
+//! Verifies a backup in either format, and restores it in three steps: scan the contents, plan what to keep, and select those parts.
+//!
+//! A backup is read as a sequence of *parts*: a header, batches of key versions, leases, users, and a footer. In an archive, it is a *base backup*, on which the log of later changes is *replayed*. A restore may *bump* the revision, which raises it without a change so that clients never see it go back.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek};
@@ -72,6 +73,7 @@ impl VerifiedBackup {
         })
     }
 
+    /// Reads the history of an opened etcd file, and computes its statistics and hashes.
     fn from_etcd(
         (mut reader, metadata): (
             etcd::EtcdSnapshotReader<impl Read + Seek + Send + 'static>,
@@ -163,8 +165,7 @@ impl VerifiedBackup {
             progress,
         )?;
 
-        // The backup's leases are only valid for its last revision. For an earlier one, check the
-        // lease of every key.
+        // The backup has the leases of its last revision only. For an earlier revision, any key's lease may be missing, so treat all versions as if they came from the log.
         let base_versions =
             if revision < self.summary.revision { 0 } else { self.summary.versions };
         let leases = source.add_leases(&keys, base_versions, ttls);
@@ -196,19 +197,15 @@ impl VerifiedBackup {
         })
     }
 
-    /// Returns an id that is equal on all members that restore this backup with the same minimum
-    /// bump, so that only those form a cluster together. It is never 0.
+    /// Returns an id that is equal on all members that restore this backup and raise the revision by the same minimum. Only members with equal ids form a cluster together. It is never 0.
     ///
-    /// The id does not depend on the clock, because members that are restored at different times
-    /// must still form one cluster.
+    /// The id does not depend on the clock, because members that are restored at different times must still form one cluster.
     #[must_use]
     pub fn origin(&self, target: &RestoreTarget) -> u64 {
         self.hash.wrapping_add(target.bump.min_increase).max(1)
     }
 
-    /// Returns an id that is equal for the frozen databases of one etcd cluster, if they have the
-    /// same keys, leases, users and members. It is never 0, and differs from the id that
-    /// [`origin`](Self::origin) returns.
+    /// Returns an id that is equal for the databases of one etcd cluster after `mokv migrate freeze` has stopped its writes, if they have the same keys, leases, users and members. It is never 0, and differs from the id that [`origin`](Self::origin) returns.
     #[must_use]
     pub fn frozen_origin(&self, cluster: &etcd::StoredCluster) -> u64 {
         let members =
@@ -222,13 +219,9 @@ impl VerifiedBackup {
         self.scan.compacted
     }
 
-    /// Returns the revision bump for a data directory that `etcdutl` has restored, given the wall
-    /// clock `unix_ms`.
+    /// Returns the bump (the rise of the revision) for a data directory that `etcdutl` has restored, given the wall clock `unix_ms`.
     ///
-    /// An operator who passed a bump to `etcdutl` wants the revision to exceed all earlier ones.
-    /// But the usual bump of a billion stays far below a revision that an earlier restore or
-    /// recovery of mökv derived from the clock. So the revision is raised to the clock's. If
-    /// `etcdutl` made no bump, the revision and the history are kept.
+    /// An operator who passed a bump to `etcdutl` wants the revision to exceed all earlier ones. But a restore or recovery of mökv derives its revision from the clock, and the usual bump of a billion stays far below such a revision. So this bump is derived from the clock too. If `etcdutl` made no bump, the revision and the history are kept.
     #[must_use]
     pub fn bump_after_etcdutl(&self, unix_ms: u64) -> RevisionBump {
         if !self.scan.is_newly_bumped {
@@ -255,8 +248,7 @@ impl VerifiedBackup {
     /// When the target cannot hold the data, or the file cannot be read again.
     pub fn plan(&mut self, target: &RestoreTarget) -> Result<RestorePlan, BackupError> {
         let BackupScan { stats, compacted, .. } = &mut self.scan;
-        // If even the estimated upper bound fits, exact sizes would give the same plan. That saves
-        // a pass and a table of all keys.
+        // Without `key_count`, the statistics are only an upper bound. If even that fits, exact sizes would give the same plan, which saves a pass and a table of all keys.
         if stats.key_count.is_none() && stats.live_bytes > target.data_budget_bytes() {
             *stats =
                 VersionStats::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?
@@ -327,8 +319,7 @@ pub fn inspect(mut file: impl Read + Seek) -> Result<BackupInspection, BackupErr
     if kind_of(&mut file) == BackupFormat::Etcd {
         return etcd::inspect(file);
     }
-    let BackupScan { revision, compacted, .. } =
-        native::NativeBackupReader::open(file)?.verify(|_, _| {})?.2;
+    let (_, _, BackupScan { revision, compacted, .. }) = native::NativeBackupReader::open(file)?.verify(|_, _| {})?;
     Ok(BackupInspection { revision, compacted, kind: BackupFormat::Mokv, oversized: None })
 }
 

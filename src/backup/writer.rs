@@ -1,4 +1,6 @@
-//! Writes a backup in either format, and then its SHA-256.
+//! Writes a backup in mökv's or etcd's format, and then its SHA-256.
+//!
+//! The input arrives in *pages*: batches of key versions, leases or users. They come from a *view*, which is a frozen state of the store, or from the parts of another backup.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -108,7 +110,7 @@ impl BackupEncoder {
     }
 }
 
-/// Turns the pages of a view of the store into the bytes of a backup.
+/// Turns the batches (pages) that are read from a frozen state of the store into the bytes of a backup.
 pub(crate) struct BackupWriter {
     pub(crate) encoder: BackupEncoder,
     chunks: VecDeque<Bytes>,
@@ -125,7 +127,7 @@ impl BackupWriter {
         }
     }
 
-    /// Adds a page.
+    /// Adds the next batch of the store's contents.
     pub(crate) fn push(&mut self, page: ViewPage) {
         let snapshot = match &mut self.encoder {
             BackupEncoder::Native(snapshot) => {
@@ -155,7 +157,9 @@ impl BackupWriter {
         // The SHA-256 follows once the encoder has no more output.
         let hash = || Some(Bytes::copy_from_slice(self.digest.take()?.finish().as_ref()));
         let Some(chunk) = chunk.or_else(hash) else { return false };
-        self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+        if !chunk.is_empty() {
+            self.chunks.push_back(chunk);
+        }
         true
     }
 
@@ -165,7 +169,9 @@ impl BackupWriter {
         if chunk.len() > MAX_BLOB_BYTES {
             self.chunks.push_front(chunk.split_off(MAX_BLOB_BYTES));
         }
-        self.digest.iter_mut().for_each(|digest| digest.update(&chunk));
+        if let Some(digest) = &mut self.digest {
+            digest.update(&chunk);
+        }
         Some(chunk)
     }
 
@@ -175,7 +181,9 @@ impl BackupWriter {
         let is_last = page.is_last;
         self.push(page);
         loop {
-            std::iter::from_fn(|| self.take()).try_for_each(|chunk| out.write_all(&chunk))?;
+            while let Some(chunk) = self.take() {
+                out.write_all(&chunk)?;
+            }
             if !is_last || !self.finish_some(CHUNK_BYTES as usize) {
                 return Ok(());
             }

@@ -1,5 +1,4 @@
-//! Appends the segments that the `SegmentBuilder` has built to the log in the bucket, one at a
-//! time.
+//! Appends segments to an archive's log in the bucket, one at a time. A *segment* is one object of the log, with consecutive revisions of the *source*, the cluster that is archived. The `SegmentBuilder` builds the segments from a watch of the source.
 //!
 //! ```text
 //!   builder ──> spool, while the bucket is slow ──> pending ── create ──> tip (last segment) of the log
@@ -9,10 +8,9 @@
 //! of them wins each position. An archiver that loses reads the winner's segment, compares it with
 //! its own, and continues after it.
 //!
-//! The winner's segment may begin a new epoch, because the winner had to reconnect to the source
-//! cluster. The loser joins that epoch only if its own watch still gets a probe response
-//! afterwards, which proves that the cluster was not replaced. Otherwise the loser begins a new
-//! epoch too.
+//! The log is divided into *epochs*, within each of which the source provably had one history. A new epoch begins at a *reconnect point*, where an archiver opened a new watch and could not prove that the source was not replaced. A *lineage* is the same notion within one archiver: a number for consecutive watches that are known to follow one history.
+//!
+//! The winner's segment may begin a new epoch. The loser joins that epoch only if a *probe* (a linearizable read of the source's revision) still succeeds afterwards on the connection of its own watch, which proves that the cluster was not replaced. Otherwise the loser begins a new epoch too.
 
 use bytes::Bytes;
 
@@ -48,14 +46,13 @@ pub(super) enum LineageCheck {
     /// The history is the same, so the next segment continues the current epoch.
     #[default]
     Confirmed,
-    /// Another archiver began a new epoch, which this one read at the given monotonic time. Storing
-    /// pauses until a later probe shows that the own source is still alive; the state then becomes
-    /// `Confirmed`.
+    /// Another archiver began a new epoch, whose first segment this archiver read at the given monotonic time. Appends pause until a later probe shows that this archiver's source is still alive; the state then becomes `Confirmed`.
     AwaitingProbe(u64),
     /// The history may differ, so the next segment begins a new epoch.
     Unproven,
 }
 
+/// Returns the reason to end an archiver whose source has another history than the timeline that it writes.
 pub(super) fn leave_timeline(divergence: DivergenceReason) -> ArchiverEndReason {
     ArchiverEndReason::LeaveTimeline(format!("the source {divergence}"))
 }
@@ -72,31 +69,30 @@ pub(super) struct SegmentAppender {
     /// must send the same bytes, so that it recognizes its own object if the earlier attempt
     /// succeeded.
     attempt: Option<ArchiveSegment>,
-    is_storing: bool,
-    store_after_ms: u64,
+    is_appending: bool,
+    /// The earliest time of the next append, which is delayed after a failure and for a hole.
+    append_after_ms: u64,
     /// The header of the last segment that is known to be in the bucket.
     pub(super) tip: Option<ArchiveSegmentHeader>,
     /// The time at which this archiver learned that the last revision of `tip` is stored.
     tip_seen_ms: u64,
-    /// The last segment in the bucket, if another archiver stored it. Own segments are compared
-    /// with it.
+    /// The last segment in the bucket, if another archiver stored it. This archiver compares its own segments with it, to skip the revisions that are already stored.
     foreign_tip: Option<ArchiveSegment>,
-    /// The number of own segments that are in the bucket, whichever archiver stored their
-    /// revisions.
+    /// The number of segments built by this archiver whose revisions are in the bucket, whichever archiver stored them.
     pub(super) stored_count: u64,
     /// The last revision of the segments that `stored_count` counts.
     pub(super) stored_revision: u64,
-    /// The lineage (see `SegmentBuilder::lineage`) of the pending segment, or without one that of
-    /// the last completed segment.
+    /// The lineage (the number of a series of watches that follow one history) of the pending segment or, if none is pending, of the last completed one.
     pub(super) lineage: u64,
     pub(super) lineage_check: LineageCheck,
-    /// The lowest revision that a base backup may have for the current epoch's log to continue it.
+    /// The lowest revision that a new base backup may have. A restore from an earlier one would have to replay across a hole or into another epoch.
     pub(super) min_base_revision: u64,
-    /// The epoch of the newest base backup.
+    /// The epoch of the newest base backup (a full backup in the archive).
     pub(super) base_epoch: u64,
 }
 
 impl SegmentAppender {
+    /// Creates an appender for a log whose last segment has the header `tip`.
     pub(super) fn starting_after(tip: Option<ArchiveSegmentHeader>) -> SegmentAppender {
         let last = tip.map_or(0, |tip| tip.extent.last_revision());
         SegmentAppender {
@@ -113,7 +109,7 @@ impl SegmentAppender {
         self.pending.is_none()
     }
 
-    /// Handles a probe (a read of the source's revision) by a watch of the given lineage.
+    /// Handles a probe (a read of the source's revision) that was sent at `sent_ms`, on the connection of a watch of `lineage`.
     ///
     /// Fails if the source reports a revision below one that was already archived when the probe
     /// was sent.
@@ -148,8 +144,7 @@ impl SegmentAppender {
         }
     }
 
-    /// Returns the segment to store now, if there is one. `stamp` adds the uptime clock and the
-    /// retention to its header.
+    /// Returns the segment to append to the log now, if there is one. The caller's `stamp` adds the archivers' total running time and the retention to its header.
     pub(super) fn next_to_store(
         &mut self,
         now: ClockReading,
@@ -168,14 +163,16 @@ impl SegmentAppender {
                 return Ok(None);
             }
             LineageCheck::AwaitingProbe(_) => self.lineage_check = LineageCheck::Unproven,
-            // Request a segment with only a probe, so that the new epoch begins even if the source
-            // is idle.
+            // Ask the builder for a segment that has only a probe and no revision, so that the new epoch begins even if the source is idle.
             LineageCheck::Unproven if self.pending.is_none() => builder.probe_due_ms = 0,
             LineageCheck::Unproven | LineageCheck::Confirmed => {}
         }
 
-        let is_due = !self.is_storing && now.mono_ms >= self.store_after_ms;
-        let Some(mut segment) = self.pending.clone().filter(|_| is_due) else { return Ok(None) };
+        let is_due = !self.is_appending && now.mono_ms >= self.append_after_ms;
+        if !is_due {
+            return Ok(None);
+        }
+        let Some(mut segment) = self.pending.clone() else { return Ok(None) };
 
         // Attach the segment to the end of the stored log.
         let extent = &mut segment.header.extent;
@@ -190,9 +187,7 @@ impl SegmentAppender {
             extent.epoch = match self.lineage_check == LineageCheck::Confirmed && !extent.is_hole()
             {
                 true => tip.epoch,
-                // A new epoch skips one number, which is reserved for a base backup that replaces
-                // the log on a full volume. The wall clock keeps the number unique even if the last
-                // segments are lost.
+                // A new epoch skips one number, which is reserved for a base backup that replaces the log on a full volume. It is also at least the wall clock, so that it does not repeat the epoch of segments that were lost from the end of the log.
                 false => (tip.epoch.max(self.base_epoch) + 2).max(now.wall_ms),
             };
         } else {
@@ -202,13 +197,11 @@ impl SegmentAppender {
         segment.header.begin_ms = self.tip.map_or(extent.from_ms, |tip| tip.begin_ms);
         stamp(&mut segment.header);
 
-        self.is_storing = true;
+        self.is_appending = true;
         Ok(Some(self.attempt.get_or_insert(segment).clone()))
     }
 
-    /// Sets `pending` to the own segment that follows the last stored one, if there is any.
-    /// Revisions that another archiver has already stored are compared with the own ones, and then
-    /// dropped.
+    /// Sets `pending` to this archiver's segment that follows the last stored one, if there is any. Revisions that another archiver has already stored are compared with this archiver's copies, and then dropped.
     fn find_pending(
         &mut self,
         now: ClockReading,
@@ -253,8 +246,7 @@ impl SegmentAppender {
                 ..content.changes.len().min((tip.end.revision - own.start.revision) as usize),
             );
 
-            // A segment without new revisions is only worth storing if its last probe is clearly
-            // more recent.
+            // A segment without new revisions only records that the source was idle. It is worth storing only if its last probe (a read of the source's revision) is clearly more recent than the stored one.
             let has_later_probe = own.last_revision() == tip.last_revision()
                 && own.complete_until_ms > tip.complete_until_ms + SEGMENT_INTERVAL_MS;
             if own.last_revision() <= tip.last_revision() && !has_later_probe {
@@ -282,8 +274,7 @@ impl SegmentAppender {
                 .and_then(|segment| segment.verify_checksum().map(|()| segment));
             self.pending = Some(read.map_err(|_| ArchiverEndReason::Reopen)?);
         } else {
-            // Close without delay if a new epoch must begin. Otherwise another archiver could win
-            // every position, and the reconnect point would never be recorded.
+            // Close the builder's open segment without delay if a new epoch must begin. Otherwise another archiver could always append first, and the log would never record that this archiver's source may have another history.
             let after_ms =
                 if self.lineage_check == LineageCheck::Confirmed { self.close_after_ms } else { 0 };
             let is_due =
@@ -297,8 +288,7 @@ impl SegmentAppender {
         let Some(extent) = self.pending.as_ref().map(|segment| segment.header.extent) else {
             return Ok(());
         };
-        // Until a segment is stored, its `epoch` field holds the lineage of the watch that produced
-        // it.
+        // Until a segment is stored, its `epoch` field holds the lineage of the watch that produced it. The lineage changes when a new watch is not proven to follow the same history as the previous one.
         if self.lineage != extent.epoch {
             self.lineage = extent.epoch;
             self.lineage_check = LineageCheck::Unproven;
@@ -307,7 +297,7 @@ impl SegmentAppender {
         if !extent.is_hole() {
             self.close_after_ms = now.mono_ms + SEGMENT_INTERVAL_MS;
         } else if self.tip.is_some() {
-            self.store_after_ms = now.mono_ms + HOLE_DELAY_MS;
+            self.append_after_ms = now.mono_ms + HOLE_DELAY_MS;
         }
         Ok(())
     }
@@ -319,16 +309,15 @@ impl SegmentAppender {
         self.stored_revision = pending.header.extent.last_revision();
     }
 
-    /// Handles the result of a store request. `None` means that the outcome is unknown, so the
-    /// request is retried. Returns the size of the log's new last segment, or 0 without one.
+    /// Handles the result of an append. `None` means that the outcome is unknown, so the append is retried. Returns the size of the log's new last segment, or 0 for a retry.
     pub(super) fn on_store_result(
         &mut self,
         now: ClockReading,
         result: Option<AppendOutcome>,
     ) -> Result<u64, ArchiverEndReason> {
-        self.is_storing = false;
+        self.is_appending = false;
         let Some(result) = result else {
-            self.store_after_ms = now.mono_ms + RETRY_PAUSE_MS;
+            self.append_after_ms = now.mono_ms + RETRY_PAUSE_MS;
             return Ok(0);
         };
 
@@ -349,7 +338,7 @@ impl SegmentAppender {
         let header @ ArchiveSegmentHeader { extent, .. } =
             foreign_tip.as_ref().unwrap_or(&attempt).header;
         let previous = self.tip.replace(header).map(|tip| tip.extent);
-        // The new segment is the first one, or follows a hole or a reconnect point.
+        // The new segment is the first one, or has another hole (a range of missed revisions) or another epoch than its predecessor. No earlier base backup can be replayed past that point.
         if previous.is_none_or(|old| (old.epoch, old.hole_end) != (extent.epoch, extent.hole_end)) {
             self.min_base_revision = extent.hole_end.max(extent.start.revision.saturating_sub(1));
             self.lineage_check = match (&foreign_tip, self.lineage_check) {

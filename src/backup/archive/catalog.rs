@@ -1,9 +1,8 @@
-//! Lists the objects of a timeline, and works out which revisions can be restored from them.
+//! Lists the objects of a *timeline*, the archived history of one cluster, and works out which revisions can be restored from them.
 //!
-//! Restores, `mokv archive status` and the archiver's lag all rely on this listing. It detects
-//! every missing object, because it knows the range of each: a pack (merged segments) has its range
-//! in its name, and a segment in its header. Format 1 has no packs, and a week can have 600,000
-//! segments, so only the newest of those are read, and the rest are assumed to be complete.
+//! A restore starts from a *base backup*, which is a full backup, and replays the log. The log consists of *segments* with consecutive revisions, and of *packs*, which are merged segments. A *run* is an unbroken part of the log. It ends at a lost object, at a *hole* (revisions that the cluster compacted before they were archived), or at a *reconnect point*, where the archiver could not prove that the cluster still had the same history. Each reconnect point begins a new *epoch*. A *span* is a range of revisions that base backups and runs can restore together.
+//!
+//! Restores, `mokv archive status` and the archiver's lag all rely on this listing. It detects every missing object, because it knows the *extent* (the revisions and times) of each: a pack has its extent in its name, and a segment in its header. The older format 1 has no packs, and a week can have 600,000 segments, so only the newest of those are read, and the rest are assumed to be complete.
 //!
 //! In a bucket with object lock, a listing also scans the markers of deleted objects, which is
 //! slow. So a restore of the latest state lists only what follows each timeline's newest base
@@ -27,11 +26,11 @@ use super::segment::{
 pub(super) const MAX_LISTINGS: usize = 8;
 /// The maximum number of segment headers that are fetched in one batch.
 const HEADER_BATCH_SIZE: usize = 32;
-/// Limits how many segments of format 1 a listing reads: the budget, and the cost of a large
-/// segment. A small segment costs 1.
-const FORMAT_1_BUDGET: (usize, usize) = (96, 16);
-/// The factor by which each attempt starts a listing further before a base backup's revision, until
-/// the listing includes the segment with that revision.
+/// The number of small segments in the older format 1 that one listing reads. The extents of the others are inferred from their names.
+const FORMAT_1_BUDGET: usize = 96;
+/// The number of small segments that one large segment counts as in [`FORMAT_1_BUDGET`].
+const FORMAT_1_LARGE_COST: usize = 16;
+/// A listing that misses the segment with a base backup's revision is repeated from further back. The distance grows by this factor each time.
 const LOOKBACK_FACTOR: u64 = 16;
 
 /// A range of revisions that can be restored, unless the content of an object is corrupt.
@@ -43,10 +42,9 @@ pub struct RestorableSpan {
     pub last: TimedRevision,
     /// The state at `last` includes every write that was acknowledged before this time.
     pub complete_until_ms: u64,
-    /// The first and the last epoch of the span.
+    /// The first and the last epoch of the span. An epoch is a part of the log in which the source provably had one history.
     pub(super) epochs: (u64, u64),
-    /// The index in `TimelineCatalog::runs` of the span's last run, or `None` for a base backup
-    /// that no log continues.
+    /// The index in `TimelineCatalog::runs` of the last unbroken part of the log in this span, or `None` for a base backup that no log continues.
     run: Option<usize>,
 }
 
@@ -63,8 +61,7 @@ pub struct TimelineCatalog {
     pub losses: BTreeMap<u64, ArchiveError>,
     /// The header of the last segment that can be read.
     pub tip: Option<ArchiveSegmentHeader>,
-    /// True if a restore may replay across a reconnect point although no later base backup confirms
-    /// that the source stayed the same (`--cross-seams`).
+    /// True if a restore may replay the log across a reconnect of the archiver, although no later base backup confirms that the source cluster stayed the same (`--cross-seams`).
     pub trusts_reconnects: bool,
     /// The earliest time in the timeline, or `u64::MAX` if it has none.
     pub(super) begin_ms: u64,
@@ -129,6 +126,7 @@ impl TimelineCatalog {
         Ok(catalogs)
     }
 
+    /// Lists a timeline once: its base backups, and the log from the oldest base backup that `since` needs.
     fn list(
         timeline: &ArchiveTimeline,
         since: Option<RestorePoint>,
@@ -140,8 +138,7 @@ impl TimelineCatalog {
         // Find the index of the oldest base backup that `since` needs, and drop the earlier ones.
         let needed = match since {
             Some(RestorePoint::LATEST) => bases.len().checked_sub(1),
-            // Only a log of format 1 is slow to list. Once a base backup of format 2 exists, list
-            // everything.
+            // Only a log in the older format 1 is slow to list, because its segments are never merged. Once a base backup of format 2 exists, which has `uptime_ms` set, list everything.
             _ if bases.iter().any(|base| base.uptime_ms > 0) => None,
             Some(RestorePoint::Revision(wanted)) => {
                 bases.iter().rposition(|base| base.revision <= wanted)
@@ -166,8 +163,7 @@ impl TimelineCatalog {
         for revision in near.chain([previous]).filter(|start| *start > 0) {
             let objects = timeline.list(ArchivePosition { revision, idle_count: 0 })?;
             let first = objects.first().map_or(u64::MAX, |object| object.extent.start.revision);
-            // If the source was idle, the segment with the base backup's own revision may be
-            // pruned, so a merged log may also begin with the next revision.
+            // If the source was idle, pruning may have deleted the segment with the base backup's own revision. So a merged log also covers the backup if it begins with the next revision.
             let max_first = if is_merged { oldest + 1 } else { oldest };
             if first <= max_first {
                 let catalog = TimelineCatalog::new(
@@ -204,20 +200,18 @@ impl TimelineCatalog {
         let oldest = bases.iter().map(|base| base.revision).min().unwrap_or(0);
         objects.dedup_by(|later, earlier| earlier.covers(later));
 
-        let timeline = timeline.clone();
-        let (spans, losses, tip, trusts_reconnects, corrupt_tail, runs) = Default::default();
         let mut catalog = TimelineCatalog {
-            timeline,
+            timeline: timeline.clone(),
             bases,
-            spans,
-            losses,
-            tip,
-            trusts_reconnects,
+            spans: Vec::new(),
+            losses: BTreeMap::new(),
+            tip: None,
+            trusts_reconnects: false,
             begin_ms,
             oldest_base_revision,
-            corrupt_tail,
+            corrupt_tail: None,
             objects,
-            runs,
+            runs: Vec::new(),
         };
 
         catalog.read_headers(oldest)?;
@@ -234,7 +228,7 @@ impl TimelineCatalog {
     fn read_headers(&mut self, oldest: u64) -> Result<(), ArchiveError> {
         // The objects that stay are moved to the end of `objects`, from the index `kept` on.
         let mut kept = self.objects.len();
-        let mut budget = FORMAT_1_BUDGET.0;
+        let mut budget = FORMAT_1_BUDGET;
         let mut prefixes = BTreeMap::new();
         let mut last_kept = 0;
 
@@ -247,8 +241,7 @@ impl TimelineCatalog {
             match next {
                 Some(next) if next.start.revision <= oldest => break,
                 Some(_) if object.has_full_extent => {}
-                // The budget for format 1 is used up, so assume that this segment reaches up to the
-                // next one.
+                // This listing has read as many segments of the older format 1 as it may. So assume that this segment reaches up to the next one.
                 Some(next) if budget == 0 && is_adjacent && start.revision > next.hole_end => {
                     object.extent = ArchiveExtent { start, end: next.start, ..next };
                 }
@@ -269,7 +262,7 @@ impl TimelineCatalog {
                         continue;
                     };
                     let cost =
-                        if object.bytes > HEADER_PREFIX_BYTES { FORMAT_1_BUDGET.1 } else { 1 };
+                        if object.bytes > HEADER_PREFIX_BYTES { FORMAT_1_LARGE_COST } else { 1 };
                     budget = budget.saturating_sub(if header.is_format_1() { cost } else { 0 });
                     object.extent =
                         if object.has_full_extent { object.extent } else { header.extent };
@@ -278,8 +271,7 @@ impl TimelineCatalog {
                 }
             }
 
-            // Objects may overlap: two archivers can merge different groups, and a delayed archiver
-            // can store a segment that was already merged. An overlap is accepted within one run.
+            // Objects may overlap: two archivers can merge different groups, and a delayed archiver can store a segment that was already merged. An overlap is accepted if no hole or change of epoch lies between the two objects.
             let ArchiveExtent { end, hole_end, epoch, .. } = object.extent;
             let fits = |next: ArchiveExtent| {
                 end <= next.start
@@ -353,13 +345,12 @@ impl TimelineCatalog {
         }
     }
 
-    /// Returns the index of the run that continues a base backup.
+    /// Returns the index in `runs` of the unbroken part of the log that can be replayed on top of a base backup.
     pub(super) fn run_of(&self, base: &BaseBackup) -> Option<usize> {
         self.runs.iter().rposition(|run| run.epoch == base.epoch && has_state(run, base.revision))
     }
 
-    /// Computes the span that each base backup can restore, and joins spans that continue each
-    /// other.
+    /// Computes the range of revisions that each base backup can restore, and joins the ranges that continue each other into `spans`.
     fn find_spans(&mut self) {
         for base @ &BaseBackup { epoch, revision, time_ms, compacted, .. } in &self.bases {
             let first = TimedRevision { revision, time_ms };
@@ -414,11 +405,9 @@ impl TimelineCatalog {
         )
     }
 
-    /// Returns the revision at which the timeline began, or the lowest that its objects still show.
+    /// Returns the revision that the source cluster had when archiving into this timeline began, or a later one if that is no longer known. Readers use it to detect a cluster that restarted below an earlier timeline's revision.
     ///
-    /// A log begins with a hole up to the source's revision at that time, and each segment stores
-    /// the end of the most recent hole. So the beginning stays known after pruning, unless another
-    /// hole has followed.
+    /// The log records the revisions from before archiving began as a hole (a range of missed revisions), and every segment repeats the end of the most recent hole in `hole_end`. So the last segment has the answer even after the first ones are pruned. If a later hole has overwritten `hole_end`, the oldest base backup may be closer, so the lower of the two revisions is returned.
     #[must_use]
     pub fn first_revision(&self) -> Option<u64> {
         let hole_end = self.tip.map(|tip| tip.extent.hole_end).filter(|revision| *revision > 0);
@@ -477,8 +466,7 @@ impl TimelineCatalog {
         (self.bases.len() + self.objects.len(), sizes.sum())
     }
 
-    /// Returns the last revision that can be restored from a base backup, by replaying the log of
-    /// its epoch.
+    /// Returns the last revision that can be restored from a base backup, by replaying the unbroken part of the log that follows it.
     pub(super) fn last_reachable(&self, base: &BaseBackup) -> TimedRevision {
         let run = self.run_of(base).map(|index| self.runs[index]);
         let (revision, time_ms) =
@@ -494,8 +482,7 @@ impl TimelineCatalog {
         })
     }
 
-    /// Returns true if `revision` is that of the base backup, or is reached by replaying the log of
-    /// its epoch.
+    /// Returns true if `revision` is that of the base backup, or is reached by replaying the unbroken part of the log that follows it.
     pub(super) fn can_reach(&self, base: &BaseBackup, revision: u64) -> bool {
         (base.revision..=self.last_reachable(base).revision).contains(&revision)
     }
@@ -508,8 +495,7 @@ impl TimelineCatalog {
             return self.replay_path(point.revision).as_ref().unwrap_or(path).earlier_bases.clone();
         }
 
-        // Take the newest base backup first, but one from after the requested time last, since it
-        // may have later users.
+        // Prefer the newest base backup. Put those from after the requested time last, because they may have users and roles that did not exist at that time.
         let ResolvedPoint { revision, epoch, requested_ms, .. } = *point;
         let earlier = self
             .bases
@@ -519,8 +505,7 @@ impl TimelineCatalog {
         let mut bases = Vec::from_iter(earlier.copied());
         bases.sort_by_key(|base| base.time_ms > requested_ms);
 
-        // Without an earlier base backup, use a later one whose history still includes the
-        // revision.
+        // Without an earlier base backup, use a later one that has not compacted the revision yet.
         let span = self.span_of(revision, epoch).filter(|_| bases.is_empty());
         let epochs = epoch..=span.map_or(epoch, |span| span.epochs.1);
         let has_revision =
@@ -531,6 +516,7 @@ impl TimelineCatalog {
         bases
     }
 
+    /// Returns an error for this timeline. `nearest` has the closest restorable revisions before and after the requested point.
     pub(super) fn error(
         &self,
         reason: UnrestorableReason,
@@ -574,8 +560,7 @@ impl TimelineCatalog {
     }
 }
 
-/// Returns the greatest stored reading of the uptime clock. Format 1 stores none, so there it is
-/// the last wall-clock time.
+/// Returns the greatest stored reading of the uptime clock, which advances only while an archiver runs. The older format 1 stores no such reading, so an archive with only that format gives its last wall-clock time.
 pub(super) fn latest_uptime_ms(catalogs: &[TimelineCatalog]) -> Option<u64> {
     let tips = catalogs
         .iter()
@@ -585,23 +570,21 @@ pub(super) fn latest_uptime_ms(catalogs: &[TimelineCatalog]) -> Option<u64> {
         .iter()
         .flat_map(|catalog| &catalog.bases)
         .map(|base| (base.uptime_ms, base.uptime_or_wall_ms()));
-    tips.chain(bases).max().map(|stamps| stamps.1)
+    tips.chain(bases).max().map(|(_, uptime_or_wall_ms)| uptime_or_wall_ms)
 }
 
-/// Returns true if the log continues from the end of `span` to the last of `runs`, interrupted only
-/// by reconnect points.
+/// Returns true if the log has every revision from the end of `span` to the last of `runs`, so that only reconnects of the archiver separate them.
 fn is_joined_by_reconnects(runs: &[ArchiveExtent], span: &RestorableSpan) -> bool {
     let joined = runs.chunk_by(is_contiguous).next_back().unwrap_or_default();
     joined.iter().any(|run| run.epoch > span.epochs.1 && has_state(run, span.last.revision))
 }
 
-/// Returns true if no revision is missing between two consecutive runs, so that only a reconnect
-/// point separates them.
+/// Returns true if no revision is missing between two consecutive runs (unbroken parts of the log), so that only a reconnect of the archiver separates them.
 pub(super) fn is_contiguous(one: &ArchiveExtent, next: &ArchiveExtent) -> bool {
     (one.end.revision, one.hole_end) == (next.start.revision, next.hole_end)
 }
 
-/// Returns true if a run contains `revision`, or begins directly after it.
+/// Returns true if a run (an unbroken part of the log) contains `revision`, or begins directly after it.
 pub(super) fn has_state(run: &ArchiveExtent, revision: u64) -> bool {
     (run.hole_end.max(run.start.revision.saturating_sub(1))..=run.last_revision())
         .contains(&revision)

@@ -1,4 +1,4 @@
-//! The three clocks of an archive.
+//! The three clocks of an archive, which an *archiver* process fills with base backups (full backups) and segments (pieces of the log of changes).
 //!
 //! - The **wall clock** gives the times of restore points. It is the bucket's clock, or for a
 //!   directory the archiver's.
@@ -10,17 +10,13 @@
 
 /// The resolution of HTTP's `Date` header.
 const DATE_RESOLUTION_MS: i64 = 1000;
-/// The upper limit of the safety margin by which an object must be past the cutoff on the uptime
-/// clock before it expires.
+/// The upper limit of the safety margin in [`is_before`]: the time by which an object must be older than the retention on the uptime clock before it expires.
 const MAX_MARGIN_MS: u64 = 3600 * 1000;
 
 /// Returns true if an object is older than `cutoff` on both clocks. Each argument is
 /// `[wall clock, uptime clock]`.
 ///
-/// An archiver that starts while another is running misses the time since the last stored segment,
-/// so the other archiver overestimates the age of its objects on the uptime clock. The wall clock
-/// normally prevents an early expiry then. Since the wall clock may be wrong too, the uptime clock
-/// must be past the cutoff by a margin: half of the excess on the wall clock, and at most an hour.
+/// The uptime clock advances only while an archiver runs. An archiver that starts while another is running takes the clock from the last stored segment, so its clock is slightly behind. The objects that it writes then look older than they are to the other archiver. The wall clock normally prevents their early expiry. Since the wall clock may be wrong too, an object must be past the uptime cutoff by a margin: half of the time by which it is past the wall-clock cutoff, and at most an hour.
 pub(super) fn is_before(object: [u64; 2], cutoff: [u64; 2]) -> bool {
     // How far the object is past the cutoff on each clock, or `None` if it is not past it.
     let [wall_ms, uptime_ms] = [0, 1].map(|index| cutoff[index].checked_sub(object[index]));
@@ -69,8 +65,8 @@ impl RemoteClock {
 
         // Earlier bounds that contradict this response are discarded, since the server's clock must
         // have been set.
-        let known = self.offsets.filter(|bounds| {
-            bounds.0 <= high + DATE_RESOLUTION_MS && low <= bounds.1 + DATE_RESOLUTION_MS
+        let known = self.offsets.filter(|&(least, most)| {
+            least <= high + DATE_RESOLUTION_MS && low <= most + DATE_RESOLUTION_MS
         });
         let (least, most) = known.unwrap_or((low, high));
         self.offsets = Some((least.clamp(low, high), most.clamp(low, high)));

@@ -17,8 +17,7 @@ const EVENTS_FIELD: u32 = 11;
 #[derive(Clone, Debug, Default)]
 pub struct EncodedEvents(pub Bytes);
 
-/// A fingerprint of a revision's events, which still matches after a compaction at that revision.
-/// Each sum is 0 only if it covers no event.
+/// A fingerprint of a revision's events, with which an archiver checks that a resumed watch resends the same revision. It still matches after a compaction at that revision. Each sum is 0 only if it covers no event.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct RevisionDigest {
     /// The sum of the checksums of the puts that are the last event of their key.

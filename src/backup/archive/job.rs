@@ -1,5 +1,6 @@
-//! The jobs that an archiver runs in its bucket. Each job blocks its thread, and jobs of different
-//! kinds run concurrently.
+//! The jobs that an archiver runs in its bucket. Each job blocks its thread, and jobs of different kinds run concurrently.
+//!
+//! A job works on one *timeline*, the archived history of one cluster. A timeline consists of *base backups*, which are full backups downloaded from the cluster, and of a log of *segments*, each with consecutive revisions.
 
 use std::io::{Read, Seek};
 
@@ -16,10 +17,9 @@ pub enum BucketJob {
     /// Appends a segment to the log. The position is the start of the preceding segment, if there
     /// is one.
     Store(Box<ArchiveSegment>, Option<ArchivePosition>),
-    /// Stores the downloaded backup.
+    /// Uploads the backup that was downloaded from the cluster, as a base backup.
     Upload(BaseBackup),
-    /// Stores the downloaded backup on a full volume, and deletes all objects of the timeline,
-    /// which have expired.
+    /// Uploads the downloaded backup to a full volume, and deletes the timeline's older objects, all of which have expired.
     Replace {
         /// The downloaded backup.
         base: BaseBackup,
@@ -55,10 +55,12 @@ pub enum BucketJobResult {
 /// The latest state of a timeline, as a listing for a restore finds it.
 #[derive(Clone, Debug, Default)]
 pub struct TimelineCheck {
+    /// The header of the log's last segment.
     pub(super) tip: Option<ArchiveSegmentHeader>,
     pub(super) newest_base: Option<BaseBackup>,
     /// The newest base backup, if an unbroken log leads from it to the last segment.
     pub(super) current_base: Option<BaseBackup>,
+    /// The error for the earliest missing or corrupt part of the log.
     pub(super) loss: Option<ArchiveError>,
     /// The size of the log after the newest base backup.
     pub(super) log_bytes: u64,

@@ -8,8 +8,9 @@
 //!   timeline-1/log/END-START-HOLE-EPOCH-FROM-TO-COMPLETE-LEVEL.pack  a pack: merged segments
 //! ```
 //!
-//! START and END are positions, written as `REVISION.IDLE`. The name of a segment omits `.0`, so it
-//! equals its name in format 1.
+//! A *timeline* is the archived history of one cluster, the *source*. It has *base backups*, which are full backups, and a log of *segments* with the changes. *Format 1* is the older format of archives; this release reads it, and writes format 2.
+//!
+//! START and END are positions in the log, written as `REVISION.IDLE`. IDLE numbers the segments without a revision, which an idle source leaves. The name of a segment omits `.0`, so it equals its name in format 1. The other parts of the names are fields of [`BaseBackup`], [`ArchiveExtent`] and `LogObject`.
 //!
 //! A pack's name has all fields of its [`ArchiveExtent`], so a listing alone shows what can be
 //! restored. The name begins with END, so the pack sorts after the objects that it replaces. If a
@@ -148,11 +149,11 @@ impl ArchiveError {
 /// order of the history: by epoch, and then by revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseBackup {
-    /// The epoch of the log segments that continue this backup.
+    /// The epoch of the log segments that continue this backup. An epoch is a part of the log in which the source provably had one history.
     pub epoch: u64,
     /// The revision inside the backup.
     pub revision: u64,
-    /// The reading of the uptime clock when the backup was stored, or 0 in format 1.
+    /// The reading of the uptime clock, which advances only while an archiver runs, when the backup was stored. It is 0 in the older format 1.
     pub uptime_ms: u64,
     /// The oldest revision that can be read from the backup. It equals `revision` in format 1.
     pub compacted: u64,
@@ -165,8 +166,7 @@ pub struct BaseBackup {
 }
 
 impl BaseBackup {
-    /// Returns the reading of the uptime clock. Format 1 has none, so its wall-clock time is used
-    /// instead.
+    /// Returns the reading of the uptime clock (the running time of archivers). The older format 1 has none, so the backup's wall-clock time is used instead.
     pub(super) fn uptime_or_wall_ms(&self) -> u64 {
         if self.uptime_ms == 0 { self.time_ms } else { self.uptime_ms }
     }
@@ -214,11 +214,12 @@ impl LogObject {
         }
     }
 
+    /// Parses the name of a segment or a pack. Returns `None` for any other name.
     fn parse(name: &str, bytes: u64) -> Option<LogObject> {
-        let [a, b, c, d, hole_end, epoch, from_ms, to_ms, complete_until_ms, level] =
-            parse_numbers(name);
-        let [end, start] =
-            [(a, b), (c, d)].map(|(revision, idle_count)| ArchivePosition { revision, idle_count });
+        // A segment's name has only one position, its start, which is parsed as `end` here.
+        let [end_revision, end_idle, start_revision, start_idle, hole_end, epoch, from_ms, to_ms, complete_until_ms, level] = parse_numbers(name);
+        let end = ArchivePosition { revision: end_revision, idle_count: end_idle };
+        let start = ArchivePosition { revision: start_revision, idle_count: start_idle };
         let extent =
             ArchiveExtent { start, end, hole_end, epoch, from_ms, to_ms, complete_until_ms };
         let object = match level.try_into().ok()? {
@@ -248,11 +249,9 @@ fn parse_numbers<const N: usize>(name: &str) -> [u64; N] {
     [(); N].map(|()| parts.next().flatten().unwrap_or(0))
 }
 
-/// Returns the position of the segment that must never be deleted: the newest one whose name an
-/// archiver of format 1 can parse.
+/// Returns the position of the segment that must never be deleted: the newest one whose name an archiver of an older release, which knows only format 1, can parse.
 ///
-/// Such an old archiver stops when it finds a segment of format 2. If it found no segment, it would
-/// start a new log and prune the archive.
+/// Such an archiver stops when it finds a segment of format 2. If it found no segment, it would start a new log and prune the archive.
 pub(super) fn format_1_guard(listing: &[LogObject]) -> Option<ArchivePosition> {
     listing
         .iter()
@@ -265,7 +264,7 @@ pub(super) fn format_1_guard(listing: &[LogObject]) -> Option<ArchivePosition> {
 pub enum AppendOutcome {
     /// The object was created, with this size.
     Created(u64),
-    /// Another archiver has already stored this segment, of this size, at the same position.
+    /// Another archiver has already stored a different segment at this position. The fields are that segment and its size.
     Existing(Box<ArchiveSegment>, u64),
     /// The position is not the end of the log: it was already merged or pruned, or the preceding
     /// segment is lost.

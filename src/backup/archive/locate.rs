@@ -1,5 +1,6 @@
-//! Resolves a restore point (a revision, a time, or the latest state) to a revision and an epoch of
-//! one timeline.
+//! Resolves a restore point (a revision, a time, or the latest state) to a revision and an epoch of one *timeline*, the archived history of one cluster.
+//!
+//! A restore replays the archive's log on top of a *base backup*, which is a full backup. A *span* is a range of revisions that can be restored that way. At a *reconnect point* in the log, the archiver could not prove that the cluster still had the same history, so a new *epoch* begins. The same revision may stand for different states in different epochs. A *replay path* leads across reconnect points to a revision that is in no span.
 
 use super::catalog::{TimelineCatalog, has_state};
 use super::restore_point::{ResolvedPoint, RestorePoint, RestoreWarning, UnrestorablePoint};
@@ -23,8 +24,7 @@ impl TimelineCatalog {
             }
             Some(RestorePoint::Revision(revision)) => (revision, self.epoch_of(revision), None),
             Some(RestorePoint::Time(time_ms)) => match times::find(self, time_ms)? {
-                // The epoch of that time cannot be restored, so use the same revision in another
-                // epoch, with a warning.
+                // The part of the log (the epoch) that was written at that time cannot be restored. Use the same revision in another epoch, and warn that its history may differ.
                 (revision, epoch, warning) if self.span_of(revision, epoch).is_none() => {
                     let warning = warning
                         .filter(|inexact| !inexact.is_brief())
@@ -35,14 +35,13 @@ impl TimelineCatalog {
             },
         };
 
-        // The revision must be in a restorable span, or be reachable across reconnect points.
+        // The revision must be in a restorable span, or be reachable by a replay across reconnects of the archiver.
         let span = self.span_of(revision, epoch);
         let path = self.usable_replay_path(revision);
         let last = span.map(|covering| covering.last).or(path.as_ref().map(|across| across.last));
         let last = last.ok_or_else(|| self.outside_spans_error(revision))?;
 
-        // Reject a time that falls into the gap after a span. Only at the end of the timeline is a
-        // warning enough.
+        // Reject a time that falls into the gap after a restorable span, because later writes are known to be missing. Only at the end of the timeline is a warning enough.
         let requested_ms =
             if let Some(RestorePoint::Time(time_ms)) = restore_point { time_ms } else { u64::MAX };
         let is_end =
@@ -78,7 +77,7 @@ impl TimelineCatalog {
             requested_ms,
         };
 
-        // Warn if a time can only be restored from a base backup of another epoch.
+        // Warn if every usable base backup belongs to another epoch than the requested time, because the cluster may have been replaced between the two epochs.
         if requested_ms < u64::MAX && self.bases_of(&point).iter().all(|base| base.epoch != epoch) {
             point.warning.get_or_insert(RestoreWarning::OtherEpoch);
         }
@@ -94,7 +93,7 @@ impl TimelineCatalog {
             }
             end => end.unwrap_or(reached),
         };
-        let lost = self.losses.range(revision + 1..).next_back().map(|loss| *loss.0);
+        let lost = self.losses.range(revision + 1..).next_back().map(|(first, _)| *first);
         let end = self.unreachable_end().map(|end| end.revision).filter(|end| *end > revision);
         (revision, end.or(lost).map(RestoreWarning::UnreachableLog))
     }

@@ -1,5 +1,6 @@
-//! Reads the revisions of a timeline's log in order. Archivers may merge the log's objects
-//! meanwhile, so the reader lists the log again when an object has disappeared.
+//! Reads the revisions of an archive's log in order. Archivers may merge the log's objects meanwhile, so the reader lists the log again when an object has disappeared.
+//!
+//! Each *timeline* (the archived history of one cluster) has its own log. An object of the log is a *segment* with consecutive revisions, or a *pack* of merged segments. Two kinds of segment have no changes: one that records a *hole* (revisions that were compacted before they were archived), and one that has only *probes* (timed reads of an idle cluster's revision).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,23 +11,24 @@ use super::layout::{ArchiveError, ArchiveTimeline, LogObject};
 use super::restore_point::RestorePoint;
 use super::segment::{ArchiveSegment, ArchivedRevision, SegmentContent};
 
-/// The limits of one read-ahead batch: the number of objects, and the total size at which no more
-/// are added.
-const READ_AHEAD: (usize, u64) = (32, 16 << 20);
+/// The maximum number of objects in one read-ahead batch.
+const READ_AHEAD_OBJECTS: usize = 32;
+/// The total size at which no more objects are added to a read-ahead batch.
+const READ_AHEAD_BYTES: u64 = 16 << 20;
 
 /// The revisions of one segment that lie within the requested range.
 pub struct SegmentSlice {
-    /// The whole segment. If it records a hole, it has no changes.
+    /// The whole segment. If it records a hole (a range of missed revisions), it has no changes.
     pub segment: ArchiveSegment,
     /// The revision of the first change.
     pub first_revision: u64,
     /// One change for each revision from `first_revision` on.
     pub changes: Vec<ArchivedRevision>,
+    /// The TTL in seconds of each lease that the segment's events refer to.
     pub(super) leases: BTreeMap<i64, u64>,
 }
 
-/// Selects whether a reader returns the segments that an idle source leaves, which have probes but
-/// no revision.
+/// Selects whether a reader returns the segments that an idle cluster leaves. They have no revision, only probes (timed reads of the cluster's revision).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum IdleSegments {
     Skip,
@@ -99,13 +101,12 @@ impl TimelineCatalog {
 type UnreadableObject = (Box<LogObject>, ArchiveError);
 
 impl ArchiveLogReader {
-    /// Fetches the next batch of objects, within the limits of [`READ_AHEAD`].
+    /// Fetches the next batch of objects, within the read-ahead limits.
     fn fetch_batch(&mut self) {
-        let (max_objects, max_bytes) = READ_AHEAD;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        while batch.len() < max_objects
-            && batch_bytes < max_bytes
+        while batch.len() < READ_AHEAD_OBJECTS
+            && batch_bytes < READ_AHEAD_BYTES
             && let Some(object) = self.unfetched.pop_front()
         {
             batch_bytes += object.bytes;
@@ -138,8 +139,7 @@ impl ArchiveLogReader {
                             .map_err(|error| (Box::new(object), error))
                     };
 
-                    // The short listing begins at the newest base backup. List everything if the
-                    // reader still needs earlier segments.
+                    // A listing for the latest state is faster, but begins at the newest base backup. List everything if the reader still needs earlier segments.
                     let mut catalog = read(Some(RestorePoint::LATEST))?;
                     if self.idle_segments == IdleSegments::Include
                         || catalog.bases.iter().any(|base| base.revision >= self.next_revision)
@@ -173,7 +173,7 @@ impl Iterator for ArchiveLogReader {
     type Item = Result<SegmentSlice, (u64, ArchiveError)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // Segments with only probes can follow the last revision. They start at `last + 1`.
+        // The segments of an idle cluster have no revision, so they can follow the last one. They start at `last_revision + 1`.
         let last_start = if self.idle_segments == IdleSegments::Include {
             self.last_revision + 1
         } else {

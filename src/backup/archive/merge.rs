@@ -1,10 +1,13 @@
-//! Merges the small objects of the log into *packs*, so that a week of log has hundreds of objects
-//! instead of 600,000.
+//! Merges the small objects of an archive's log into *packs*, so that a week of log has hundreds of objects instead of 600,000.
+//!
+//! An archiver appends the log as *segments*, about one a second. An object's *level* is 0 for a segment, 1 for a pack of segments, and 2 for a pack of packs. Its *extent* is the range of revisions and times that it covers.
 //!
 //! [`FAN_IN`] segments become a pack, and as many packs become a larger one. For a busy source,
 //! these cover a minute and an hour. The groups depend only on the log and not on a clock, so two
 //! archivers create the same packs. A pack is created conditionally and read back, and only then
 //! are its parts deleted.
+//!
+//! One segment, the *guard*, is never deleted. An archiver of an older release, which knows only format 1, must find it and stop; otherwise it would start a new log.
 //!
 //! With object lock, each deleted part leaves a marker that listings must scan. So only the first
 //! merge of an archiver lists the whole log.
@@ -43,9 +46,10 @@ pub struct LogMergeOutcome {
     pub next: ArchivePosition,
 }
 
+/// The state of one call of [`merge`].
 struct LogMerger<'a> {
     timeline: &'a ArchiveTimeline,
-    /// The segment that is never deleted, so that an archiver of format 1 finds it and stops.
+    /// The segment that is never deleted, so that an archiver of an older release finds it, sees the newer format, and stops.
     guard: Option<ArchivePosition>,
     merged: LogMergeOutcome,
 }
@@ -80,7 +84,7 @@ pub fn merge(
     let mut rest = objects;
     let mut count = 0;
     let mut pending = None;
-    while let Some(first) = rest.first().filter(|_| count < MAX_GROUPS) {
+    while count < MAX_GROUPS && let Some(first) = rest.first() {
         // A group is a series of consecutive objects of one level, limited in number and size.
         let mut bytes = first.bytes;
         let extra = rest.array_windows().take(fan_in - 1).take_while(|[object, next]| {
@@ -94,8 +98,7 @@ pub fn merge(
         (group, rest) = rest.split_at(1 + extra.count());
         let is_finished =
             group.len() == fan_in || rest.iter().any(|later| later.level >= first.level);
-        // Even a single segment is worth packing: a pack has its extent in its name, so readers
-        // need not fetch a header.
+        // Even a single segment is worth packing: a pack has its revisions and times in its name, so readers need not fetch a header.
         let is_useful = group.len() > 1
             || first.level == 0 && first.bytes <= MAX_PACK_BYTES && !merger.is_guard(first);
         if first.level < 2 && is_finished && is_useful {
@@ -109,9 +112,7 @@ pub fn merge(
         }
     }
 
-    if let Some(object) =
-        pending.or(objects.last()).filter(|_| merger.merged.delete_error.is_none())
-    {
+    if merger.merged.delete_error.is_none() && let Some(object) = pending.or(objects.last()) {
         // The name of a pack begins with its end, so a listing must start from that position to
         // include it.
         merger.merged.next =
@@ -131,9 +132,7 @@ impl LogMerger<'_> {
         let listing = self.timeline.list(from)?;
         self.guard = format_1_guard(&listing);
         let mut rest = &listing[..];
-        while let Some((pack, later)) =
-            rest.split_first().filter(|_| self.merged.delete_error.is_none())
-        {
+        while self.merged.delete_error.is_none() && let Some((pack, later)) = rest.split_first() {
             let parts;
             (parts, rest) =
                 later.split_at(later.iter().take_while(|object| pack.covers(object)).count());
@@ -215,7 +214,7 @@ impl LogMerger<'_> {
     fn pack_group(&mut self, inputs: &[LogObject]) -> Result<(), ArchiveError> {
         let contents = self.timeline.fetch(inputs, u64::MAX);
         let mut parts = Vec::new();
-        // Another archiver is merging the same group.
+        // An input is missing, so another archiver is merging the same group. Leave the group to it.
         if contents.iter().any(|content| matches!(content, Err(ArchiveError::Missing(_)))) {
             return Ok(());
         }
@@ -229,8 +228,8 @@ impl LogMerger<'_> {
             );
         }
 
-        for parts in parts.chunk_by(|one, next| one.0.extent.is_continued_by(&next.0.extent)) {
-            let segments = join(parts.iter().flat_map(|part| &part.1));
+        for parts in parts.chunk_by(|(one, _), (next, _)| one.extent.is_continued_by(&next.extent)) {
+            let segments = join(parts.iter().flat_map(|(_, segments)| segments));
             let pack = LogObject {
                 extent: extent_of(&segments),
                 has_full_extent: true,
@@ -239,11 +238,13 @@ impl LogMerger<'_> {
             };
 
             let mut bytes = Vec::new();
-            segments.into_iter().for_each(|segment| bytes.extend_from_slice(&segment.encode()));
+            for segment in segments {
+                bytes.extend_from_slice(&segment.encode());
+            }
 
             let is_new =
                 self.timeline.bucket.create(&self.timeline.object_name(&pack), bytes.into())?;
-            self.delete_redundant(&Vec::from_iter(parts.iter().map(|part| part.0)), &pack)?;
+            self.delete_redundant(&Vec::from_iter(parts.iter().map(|(object, _)| *object)), &pack)?;
             if is_new {
                 self.merged.pack_count += 1;
             }
@@ -266,7 +267,7 @@ fn join<'a>(segments: impl Iterator<Item = &'a ArchiveSegment>) -> Vec<ArchiveSe
     let mut open = None::<(ArchiveSegmentHeader, SegmentContent)>;
     let close = |(header, content)| ArchiveSegment::new(header, &content);
     for segment @ ArchiveSegment { header: next, .. } in segments {
-        // A large segment or a hole is kept as it is.
+        // A large segment, or one that records a hole (a range of missed revisions), is kept as it is.
         let is_small = next.content_bytes < JOINED_BYTES / 2 && !next.extent.is_hole();
         let Some(content) = is_small.then(|| segment.content().ok()).flatten() else {
             joined.extend(open.take().map(close).into_iter().chain([segment.clone()]));

@@ -1,5 +1,4 @@
-//! The logic of an archive, which holds base backups of a cluster and a log of every change since,
-//! in a directory or a bucket.
+//! The logic of an archive, which holds *base backups* (full backups) of a cluster and a log of every change since, in a directory or a bucket. An *archiver* is a process that watches the cluster and writes the archive.
 //!
 //! ```text
 //!   revisions   0 ──── 100 ───────────── 250 ─── 260 ──── 900 ─────── 990
@@ -26,14 +25,11 @@
 //! These rules ensure that an archive reports as restorable only what it can restore:
 //!
 //! - Restores, `mokv archive status` and the archiver's lag use the same listing (`catalog`).
-//! - Times are resolved by probes, because the arrival of a change only shows that it happened
-//!   earlier (`times`).
+//! - A restore to a time relies on probes. The arrival of a change only shows that the change happened at some earlier time (`times`).
 //! - A rebuilt etcd keeps its cluster id, so each new watch of etcd begins an epoch with its own
 //!   base backup (`segment_builder`).
-//! - An object expires only if two clocks agree (`clock`), and only the operator deletes a
-//!   timeline's last state (`prune`).
-//! - If a timeline began below the last revision of an earlier one, users must choose a timeline
-//!   explicitly, for one retention (`reader`).
+//! - An object expires only if both the date and the running time of archivers, the *uptime clock*, show that its retention has passed (`clock`). Only the operator deletes a timeline's last state (`prune`).
+//! - If a timeline began below the last revision of an earlier one, the cluster may have lost its data. For one retention period, users must then choose a timeline explicitly (`reader`).
 //! - Responses that come from another server, such as a proxy, are not taken for the bucket's
 //!   (`cli/archive/responses.rs`).
 //! - No object of the log is ever modified. The last segment carries the retention and the uptime
@@ -42,7 +38,7 @@
 //! | to | read |
 //! |---|---|
 //! | know the format | `layout`, `segment`, `events` |
-//! | write | `start`, `archiver`, `segment_builder`, `appender`, `clock` |
+//! | write | `start`, `archiver`, `segment_builder`, `appender`, `job`, `clock` |
 //! | read | `reader`, `restore_point`, `catalog`, `locate`, `times`, `reconnect`, `log` |
 //! | delete | `merge`, `prune` |
 //!

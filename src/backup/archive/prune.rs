@@ -1,9 +1,8 @@
-//! Deletes the objects that no restore within the retention needs. Pruning writes no object, and
-//! contacts no cluster.
+//! Deletes the objects of an archive that no restore within the retention needs. Pruning writes no object, and contacts no cluster.
 //!
-//! It keeps the newest base backup that is older than the retention, and everything after it. It
-//! verifies that backup before it deletes earlier objects. Age is measured by the running time of
-//! archivers too, so a wrong date deletes nothing early.
+//! A *timeline* is the archived history of one cluster, the *source*. It consists of *base backups*, which are full backups, and a log of *segments* with the changes. An *archiver* is the process that writes it.
+//!
+//! Pruning keeps the newest base backup that is older than the retention, and everything after it. It verifies that backup before it deletes earlier objects. Age is measured on two clocks: the wall clock, and the *uptime clock*, which advances only while an archiver runs. So a wrong date deletes nothing early. Objects in the older format 1 have no reading of the uptime clock.
 //!
 //! The *last state* of a timeline is its newest base backup and the log after it. It is kept,
 //! however old it is, until the operator prunes that timeline by number. A later timeline does not
@@ -30,8 +29,7 @@ use super::restore_point::RestorePoint;
 use super::segment::{ArchivePosition, ArchiveSegmentHeader};
 use super::segment_builder::PROBE_INTERVAL_MS;
 
-/// The time without a new segment after which a timeline has certainly ended. A running archiver
-/// stores a probe in half of this time, even if its source is idle.
+/// The time without a new segment after which a timeline has certainly ended. A running archiver stores a segment in half of this time, even if its cluster is idle.
 const ENDED_AFTER_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
 /// Base backups and log objects of one timeline, which are to be deleted.
@@ -44,7 +42,7 @@ pub enum PruneInitiator {
     Archiver {
         /// The archiver's own timeline, once its source is confirmed to continue it.
         own_timeline: Option<u32>,
-        /// The current reading of the archiver's uptime clock.
+        /// The current reading of the archiver's uptime clock, which advances only while an archiver runs.
         uptime_ms: u64,
     },
     /// The command `mokv archive prune`, for the given timeline or for all. Periods in which no
@@ -65,9 +63,7 @@ pub struct PruneOptions {
 }
 
 impl PruneOptions {
-    /// Returns the retention to apply to a timeline. An archiver's `--retention` applies only to
-    /// its own timeline. Until that timeline is known, the flag can only lengthen a stored
-    /// retention.
+    /// Returns the retention to apply to a timeline (the history of one cluster). An archiver's `--retention` applies only to the timeline that it writes. Until the archiver knows which one that is, the flag can only lengthen a stored retention.
     fn retention_of(&self, catalog: &TimelineCatalog) -> Option<u64> {
         let stored = stored_retention_ms(catalog);
         match self.initiator {
@@ -142,13 +138,16 @@ impl ExpiredTimeline {
     }
 }
 
-/// The readings of each clock up to which objects have expired: the present minus the retention.
+/// The times up to which objects have expired. Each is a present time minus the retention.
+///
+/// There are several because the date can be wrong: a date that jumps ahead would otherwise expire the whole archive. An object must therefore be older than `wall_ms`, and also older than one of the other two, which such a jump does not move.
 #[derive(Clone, Copy)]
 struct ExpiryCutoff {
+    /// The cutoff on the wall clock, which is the date.
     wall_ms: u64,
+    /// The cutoff on the uptime clock, which advances only while an archiver runs.
     uptime_ms: u64,
-    /// The wall-clock cutoff of a manual pruning, which applies regardless of the uptime clock, but
-    /// only to objects whose times are in order. It is 0 for an archiver.
+    /// For `mokv archive prune`, the last wall-clock time in the archive minus the retention; 0 for an archiver. It lets periods in which no archiver ran count toward the retention. It does not apply to an object whose time is lower than that of an earlier object, which shows a wrong clock.
     operator_ms: u64,
 }
 
@@ -181,7 +180,7 @@ impl ExpiryCutoff {
     fn has_expired(self, time_ms: u64, uptime_ms: u64, latest_ms: u64) -> bool {
         let is_in_order = time_ms >= latest_ms;
         let is_expired_by_uptime = match uptime_ms {
-            // Format 1 stores no uptime clock, so the object's wall-clock time is used instead.
+            // An object in the older format 1 has no reading of the uptime clock, so its wall-clock time is used instead.
             0 => is_in_order && time_ms <= self.uptime_ms,
             _ => is_before([time_ms, uptime_ms], [self.wall_ms, self.uptime_ms]),
         };
@@ -249,8 +248,7 @@ pub fn prune(
             }
         }
 
-        // Listing a whole timeline is slow, so first check the cheap condition for expiry: another
-        // timeline has a later state.
+        // A timeline can only have expired if another one has a later state. Check that first, because listing a whole timeline is slow.
         if named.is_none() && replacement_of(catalog, &all).is_some() {
             pruned.expired_timeline =
                 ExpiredTimeline::of(&TimelineCatalog::read(timeline, None)?, &all);
@@ -320,8 +318,7 @@ fn whole_timeline_if_expired(
     let Some(replacement) = replacement_of(&whole, all) else { return Ok(None) };
     let newest = replacement.bases.last().expect("an heir is restorable");
 
-    // An idle production cluster stores a probe only every 30 s, so it can look ended next to a
-    // drill that began later. If the timelines overlap, require a longer time without writes.
+    // The archiver of an idle production cluster stores a segment only every 30 s, so its timeline can look ended next to a restore drill that began later. If the timelines overlap, require a longer time without new segments.
     let min_silence_ms = match stored_retention_ms(&whole) {
         Some(stored_ms) if whole.overlaps(replacement) => stored_ms.min(ENDED_AFTER_MS),
         _ => 0,
@@ -368,6 +365,7 @@ fn expired_objects(
     Ok(Default::default())
 }
 
+/// Downloads a base backup, and returns true if its checksum is right. Records a corruption in `pruned`.
 fn is_intact(
     timeline: &ArchiveTimeline,
     base: &BaseBackup,
@@ -383,9 +381,7 @@ fn is_intact(
 
 /// Returns the log objects that neither `base` nor a later base backup needs.
 ///
-/// Returns `None` if an earlier epoch continues past `base`, so that its objects are still needed.
-/// That happens if the last segments were lost, and two archivers then wrote different epochs for a
-/// while.
+/// Returns `None` if an earlier epoch (a part of the log with one history) continues past `base`, so that its objects are still needed. That happens if the last segments were lost, and two archivers then wrote different epochs for a while.
 fn unneeded_log(
     timeline: &ArchiveTimeline,
     base: &BaseBackup,
@@ -404,14 +400,13 @@ fn unneeded_log(
     let later = bases.iter().filter(|other| *other >= base).map(|other| other.revision);
     let revision = later.min().unwrap_or(0).min(base.revision);
 
-    // An idle source keeps adding probes at the backup's revision, so compare the times as well.
+    // While the cluster is idle, the log keeps growing by segments that end at the backup's revision. Compare the times as well, so that those from before the backup are deleted.
     let is_needed = |LogObject { extent, .. }: &&LogObject| {
         (extent.last_revision(), extent.to_ms) >= (revision, base.time_ms)
     };
     let first = objects.iter().find(is_needed).or(objects.last()).map(|object| object.extent.start);
 
-    // If a new epoch begins right after the backup, only the last object of the backup's epoch
-    // connects it to the log. Keep that object.
+    // A reader attaches a backup to the log through an object of the same epoch (a part of the log with one history). If a new epoch begins right after the backup, the last object of the old one is the only such object, so keep it.
     let last_of_epoch = objects
         .iter()
         .rfind(|object| object.extent.epoch == base.epoch)
@@ -422,8 +417,7 @@ fn unneeded_log(
     Ok(Some(listed_before(timeline, first.unwrap_or_default())?))
 }
 
-/// Lists the log objects that end at or before `first`, except for the segment that keeps archivers
-/// of format 1 out.
+/// Lists the log objects that end at or before `first`. Omits the one segment that must stay, so that an archiver of an older release finds it and stops.
 fn listed_before(timeline: &ArchiveTimeline, first: ArchivePosition) -> io::Result<Vec<LogObject>> {
     let mut listing = timeline.list(ArchivePosition::default())?;
     let guard = format_1_guard(&listing);

@@ -1,5 +1,8 @@
-//! Reads an archive: chooses the timeline for a restore point, assembles the state at that point
-//! from a base backup and the log, and verifies objects.
+//! Reads an archive: chooses the timeline for a restore point, assembles the state at that point from a base backup and the log, and verifies objects.
+//!
+//! A *timeline* is the archived history of one cluster, the *source*. Its *catalog* is a listing of its *base backups*, which are full backups, and of its log, whose *segments* hold the changes. A *hole* is a range of revisions that the log missed. At a *reconnect point*, the archiver could not prove that the source still had the same history, so a new *epoch* of the log begins.
+//!
+//! A restore normally reads the newest timeline. The user must choose one in two cases: if two timelines *overlap* in time, as during a restore drill, or if the source was *rolled back*, so that its timeline began below the last revision of an earlier one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -122,25 +125,21 @@ impl ArchiveReader {
     /// Returns true if `later` began below the last revision of `earlier`, and `earlier` has not
     /// expired yet.
     ///
-    /// The check uses the first revision of `later`, because a few lock operations can take an
-    /// empty cluster past a low revision. A restore with a bump begins above all earlier timelines,
-    /// so it never counts as a rollback.
+    /// The check uses the first revision of `later` rather than its last, because a few lock operations can take an empty cluster past the end of a short `earlier`. A restore that bumps the revision begins above all earlier timelines, so it never counts as a rollback.
     fn is_rolled_back_from(&self, later: &TimelineCatalog, earlier: &TimelineCatalog) -> bool {
         let Some((first, end)) = later.first_revision().zip(earlier.end()) else { return false };
         if later.timeline.number <= earlier.timeline.number || first >= end.revision {
             return false;
         }
 
-        // Format 1 stores no retention, so such a timeline never expires.
+        // The older format 1 stores no retention, so such a timeline never expires.
         let stored = [earlier, later].into_iter().find_map(|catalog| catalog.tip?.retention_ms);
         let Some(retention_ms) = stored else { return true };
         if !is_expired_timeline(earlier, &self.catalogs, retention_ms) {
             return true;
         }
 
-        // After a long outage, `earlier` may have expired before the empty cluster even starts. So
-        // keep reporting the rollback while `later` has a lower revision and is younger than the
-        // retention.
+        // After a long outage, `earlier` may have expired before the cluster even restarts without its data. So keep reporting the rollback while `later` has a lower revision and is younger than the retention.
         later.spans.last().is_none_or(|span| {
             let age_ms = span.complete_until_ms.saturating_sub(later.begin_ms);
             span.last.revision < end.revision && age_ms < retention_ms
@@ -214,6 +213,7 @@ impl ArchiveReader {
 }
 
 impl TimelineCatalog {
+    /// Lists this timeline again, and keeps `trusts_reconnects`.
     fn relist(&self, since: Option<RestorePoint>) -> Result<TimelineCatalog, UnrestorablePoint> {
         let catalog = TimelineCatalog::read(&self.timeline, since)
             .map_err(|error| self.unreadable_error(0, error))?;
@@ -235,8 +235,7 @@ impl TimelineCatalog {
         let mut whole = None;
         loop {
             let catalog = whole.as_ref().unwrap_or(self);
-            // Fall back only on a base backup of the same epoch, since another epoch may have
-            // another history.
+            // Fall back only on a base backup of the same epoch as the lost ones. Between two epochs, the cluster may have been replaced by one with another history.
             let is_usable = |candidate: &BaseBackup| {
                 lost.keys().all(|lost| lost != candidate && lost.epoch == candidate.epoch)
             };
@@ -354,7 +353,7 @@ impl TimelineCatalog {
         replayed.map_err(|error| self.unreadable_error(base.revision, self.base_error(base, error)))
     }
 
-    /// Returns the revisions from `first` to `last`. A hole is an error.
+    /// Returns the revisions from `first` to `last`. A hole (a range that the archiver missed) is an error.
     pub fn changes(
         &self,
         first: u64,
@@ -416,7 +415,7 @@ impl TimelineCatalog {
             losses.retain(|revision, _| kept.is_some_and(|kept| *revision > kept.revision));
             lost_bases.retain(|(base, _)| kept.is_some_and(|kept| **base >= kept));
         }
-        report.losses.extend(losses.into_values().chain(lost_bases.into_iter().map(|lost| lost.1)));
+        report.losses.extend(losses.into_values().chain(lost_bases.into_iter().map(|(_, loss)| loss)));
         Ok(())
     }
 }

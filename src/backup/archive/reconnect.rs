@@ -1,5 +1,4 @@
-//! Restores the revisions between a reconnect point (‖) and the next base backup. At a reconnect
-//! point, the archiver could not prove that the source cluster still had the same history.
+//! Restores the revisions between a reconnect point (‖) and the next base backup, which is a full backup in the archive. At a *reconnect point*, which messages call a "seam", the archiver could not prove that the source cluster still had the same history. Each one begins a new *epoch* of the log.
 //!
 //! ```text
 //!   log     ── 100 ──────── 250 ‖ 251 ──────── 400 ──
@@ -11,10 +10,7 @@
 //! revisions since the reconnect. They are then restored from that backup, with its users and
 //! leases, and this module is not needed.
 //!
-//! Otherwise the log is replayed from an earlier base backup. Most reconnects reach the same
-//! cluster, so a restore accepts the replay if continuing it up to the next base backup gives the
-//! same keys as that backup. It still warns, because later writes may have overwritten everything
-//! that differed.
+//! Otherwise the log is replayed from an earlier base backup, along a *replay path*: a series of *runs* (unbroken parts of the log) that only reconnect points separate. Most reconnects reach the same cluster, so a restore accepts the replay if continuing it up to the next base backup gives the same keys as that backup. It still warns, because later writes may have overwritten everything that differed.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +38,7 @@ impl KeyHashes {
 }
 
 impl TimelineCatalog {
-    /// Returns the replay path to a revision that is in no restorable span, if only reconnect
-    /// points separate it from an earlier base backup.
+    /// Returns the part of the log that leads from an earlier base backup to `revision`, across reconnects of the archiver. Returns `None` if there is none, or if `revision` can be restored without crossing one.
     #[must_use]
     pub fn replay_path(&self, revision: u64) -> Option<ReplayPath> {
         if self
@@ -54,7 +49,7 @@ impl TimelineCatalog {
             return None;
         }
 
-        // Find the series of runs that are joined by reconnect points and include the revision.
+        // Find the chain of runs (unbroken parts of the log) that includes the revision. Within a chain, no revision is missing between two runs.
         let mut chains =
             self.runs.chunk_by(|one, next| is_contiguous(one, next) && one.epoch < next.epoch);
         let (chain, index) = chains.find_map(|chain| {
@@ -70,8 +65,7 @@ impl TimelineCatalog {
         });
 
         if earlier.is_empty() {
-            // A base backup that replaced the log on a full volume has an epoch of its own, so no
-            // run continues it. Match it by its revision instead.
+            // A base backup that replaced the log on a full volume has an epoch number that no segment shares, so `run_of` finds no log for it. Match it by its revision instead.
             let is_start = |base: &&BaseBackup| {
                 base.revision < revision && chain.iter().any(|run| has_state(run, base.revision))
             };
@@ -139,8 +133,7 @@ impl TimelineCatalog {
                 Ok(()) if next.epoch == *path.epochs.end() => {
                     return Err(error_for(UnrestorableReason::SourceReplaced));
                 }
-                // The history may diverge, or the log be corrupt, only after `revision`, so nothing
-                // is proven either way.
+                // The keys differ from a backup that follows a further reconnect, or the log is unreadable. Either cause may lie after `revision`, so nothing is proven about it.
                 Ok(()) => break,
                 Err(UnrestorablePoint {
                     reason: UnrestorableReason::Unreadable(cause), ..

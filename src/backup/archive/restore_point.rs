@@ -1,4 +1,6 @@
-//! Defines restore points, and the results and errors of resolving one in a timeline.
+//! Defines restore points, and the results and errors of resolving one in a *timeline*, the archived history of one cluster (the *source*).
+//!
+//! A restore replays the timeline's log on top of a *base backup*, which is a full backup. A *span* is a range of revisions that can be restored that way. Times are resolved by *probes*, the archiver's timed reads of the source's revision. At a *reconnect point*, the archiver could not prove that the source still had the same history, so a new *epoch* of the log begins.
 
 use std::ops::RangeInclusive;
 
@@ -45,16 +47,14 @@ pub struct ResolvedPoint {
     /// contains it. [`TimelineCatalog::backup`](super::TimelineCatalog::backup) verifies it.
     pub replay_path: Option<ReplayPath>,
     pub(super) epoch: u64,
-    /// The requested time, or `u64::MAX` if no time was requested. Base backups from after it are
-    /// avoided, because they may have later users.
+    /// The requested time, or `u64::MAX` if no time was requested. Base backups from after it are avoided, because they may have users and roles that did not exist at that time.
     pub(super) requested_ms: u64,
 }
 
 /// The reason why a restored state may not be the one that was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreWarning {
-    /// The probes before and after the requested time saw different revisions, so the exact
-    /// revision is unknown.
+    /// The probes (reads of the cluster's revision) before and after the requested time saw different revisions, so the exact revision is unknown.
     BetweenProbes {
         /// The revision of the next probe. The source may have had any revision up to it.
         revision: u64,
@@ -63,16 +63,13 @@ pub enum RestoreWarning {
         /// True if the two probes are so close together that the user is not warned.
         is_brief: bool,
     },
-    /// No probe was stored after the requested time, so writes before it may be missing. The log
-    /// ends with this revision.
+    /// The archiver stored no read of the cluster's revision after the requested time, so writes before that time may be missing. The log ends with this revision.
     NoLaterProbe(u64),
     /// The log continues to this revision, but that part cannot be reached from any base backup.
     UnreachableLog(u64),
-    /// The log continues to this revision, but only after a reconnect point that no later base
-    /// backup confirms.
+    /// The log continues to this revision, but only after a reconnect of the archiver, and no later base backup confirms that it reached the same cluster.
     UnconfirmedReconnect(u64),
-    /// The revision is restored from another epoch than that of the requested time. If the source
-    /// was replaced at the reconnect point in between, the state differs.
+    /// The archiver reconnected between the requested time and the base backup from which the revision is restored. If the cluster was replaced at that reconnect, the state differs.
     OtherEpoch,
 }
 

@@ -1,5 +1,6 @@
-//! Encodes and decodes the segments of an archive's log. An object holds one segment or, if it is a
-//! pack, several in a row.
+//! Encodes and decodes the segments of an archive's log. An object holds one segment or, if it is a *pack*, several in a row.
+//!
+//! A *segment* has consecutive revisions of the archived cluster, the *source*. It also has *probes*, which are timed reads of the source's revision and let a restore resolve a time. A segment without content records a *hole*: revisions that the source compacted before they were archived. The log belongs to a *timeline*, the history of one cluster. This release writes format 2, and also reads the older format 1.
 //!
 //! ```text
 //!             0          8   12      16
@@ -11,7 +12,7 @@
 //! ```
 //!
 //! The messages are [`ArchiveSegmentHeader`] and [`SegmentContent`], or `Format1Segment`. `length`
-//! is the uncompressed length of the message that follows it, and `crc32` covers both. A header has
+//! is the uncompressed length of the message that follows it, and the CRC-32 covers both. A header has
 //! the size and the checksum of its content, so the headers serve as the index of a pack. Numbers
 //! are little-endian, and times are milliseconds since 1970. The protobuf field numbers are part of
 //! the stored format, and must not change.
@@ -52,8 +53,7 @@ pub struct ArchivePosition {
     /// The first revision after this position.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The number of segments since the last one that had a revision. It gives distinct names to
-    /// the segments of an idle source, which have only probes.
+    /// The number of segments since the last one that had a revision. An archiver also stores segments while its cluster is idle, and this count gives them distinct names.
     #[prost(uint64, tag = "2")]
     pub idle_count: u64,
 }
@@ -82,8 +82,7 @@ pub struct ArchiveExtent {
     /// The latest time of a change or probe in the content, or for a hole the same as `from_ms`.
     #[prost(uint64, tag = "6")]
     pub to_ms: u64,
-    /// The time at which the most recent probe was sent. The log up to here has every write that
-    /// was acknowledged before that time.
+    /// The time at which the most recent probe (a linearizable read of the source's revision) was sent. The log up to here has every write that was acknowledged before that time.
     #[prost(uint64, tag = "7")]
     pub complete_until_ms: u64,
 }
@@ -102,7 +101,7 @@ impl ArchiveExtent {
         self.hole_end >= self.start.revision
     }
 
-    /// Returns true if `next` follows directly, without a hole or a reconnect point.
+    /// Returns true if `next` follows directly, with no missed revisions and no change of epoch in between.
     pub(super) fn is_continued_by(&self, next: &ArchiveExtent) -> bool {
         (self.end, self.hole_end, self.epoch) == (next.start, next.hole_end, next.epoch)
     }
@@ -114,8 +113,7 @@ impl ArchiveExtent {
         ArchiveExtent { start: self.start, from_ms, to_ms, ..next }
     }
 
-    /// Moves the start, and keeps the last revision. If no revision is left in the extent, its end
-    /// is the next idle position after `start`.
+    /// Moves the start, and keeps the last revision. If no revision is left in the extent, its end becomes `start` with the next `idle_count`.
     pub(super) fn begin_at(&mut self, start: ArchivePosition) {
         self.start = start;
         self.end.idle_count =
@@ -144,15 +142,13 @@ pub struct ArchiveSegmentHeader {
     /// The id of the source cluster, as in the headers of its responses.
     #[prost(uint64, tag = "2")]
     pub cluster: u64,
-    /// The reading of the uptime clock (see `clock`) when the segment was stored, or 0 if it was
-    /// written in format 1.
+    /// The reading of the uptime clock, which advances only while an archiver runs, when the segment was stored. It is 0 in the older format 1.
     #[prost(uint64, tag = "3")]
     pub uptime_ms: u64,
     /// The retention of the timeline.
     #[prost(uint64, optional, tag = "4")]
     pub retention_ms: Option<u64>,
-    /// The digest of the log's last revision up to here, with which a resumed watch is compared.
-    /// `None` if that revision is in a hole.
+    /// The digest of the log's last revision up to here. A resumed watch resends that revision, and must match the digest. `None` if the archiver missed the revision.
     #[prost(message, optional, tag = "5")]
     pub(super) digest: Option<RevisionDigest>,
     #[prost(uint64, tag = "6")]
@@ -167,7 +163,7 @@ pub struct ArchiveSegmentHeader {
     pub(super) begin_ms: u64,
 }
 
-/// The revisions of a segment. A hole has none, and neither has a segment of an idle source.
+/// The content of a segment. It has no revisions if the segment records a hole (a range of missed revisions), or if the source was idle.
 #[derive(Clone, PartialEq, Message)]
 pub struct SegmentContent {
     /// One change for each revision, in order.
@@ -177,7 +173,7 @@ pub struct SegmentContent {
     /// when the archiver looked it up.
     #[prost(btree_map = "int64, uint64", tag = "2")]
     pub leases: BTreeMap<i64, u64>,
-    /// The probes that saw one of these revisions, or an earlier one.
+    /// The reads of the source's revision that returned one of these revisions, or an earlier one.
     #[prost(message, repeated, tag = "3")]
     pub probes: Vec<RevisionProbe>,
 }
@@ -185,8 +181,7 @@ pub struct SegmentContent {
 /// The events of one revision, and the time by which the source had committed it.
 #[derive(Clone, PartialEq, Message)]
 pub struct ArchivedRevision {
-    /// The time at which the revision arrived at the archiver, or at which an earlier probe
-    /// response already showed it.
+    /// The time at which the revision arrived at the archiver. If a read of the source's revision showed it earlier, this is the time of that response.
     #[prost(uint64, tag = "1")]
     pub time_ms: u64,
     /// True if no watch was open when the revision was committed. The commit may then be much
@@ -219,6 +214,7 @@ pub struct RevisionProbe {
     pub received_ms: u64,
 }
 
+/// The single message that makes up a segment in the older format 1.
 #[derive(Message)]
 struct Format1Segment {
     #[prost(uint64, tag = "1")]
@@ -264,8 +260,7 @@ impl ArchiveSegmentHeader {
         self.uptime_ms == 0
     }
 
-    /// Returns the reading of the uptime clock. Format 1 has none, so the segment's last wall-clock
-    /// time is used instead.
+    /// Returns the reading of the uptime clock (the running time of archivers). The older format 1 has none, so the segment's last wall-clock time is used instead.
     pub(super) fn uptime_or_wall_ms(&self) -> u64 {
         if self.is_format_1() { self.extent.to_ms } else { self.uptime_ms }
     }
@@ -404,7 +399,7 @@ impl ArchiveSegment {
 
         let is_revision = |(revision, change): (u64, &ArchivedRevision)| {
             let mut events = EncodedEvents(change.encoded.clone());
-            events.take_revision().is_some_and(|taken| taken.0 == revision) && events.0.is_empty()
+            events.take_revision().is_some_and(|(found, _)| found == revision) && events.0.is_empty()
         };
 
         let is_complete = match extent.is_hole() {

@@ -1,16 +1,13 @@
-//! Builds log segments from the events and probes of successive watches, and detects when the
-//! source cluster may no longer have the archived history. A probe is a linearizable read of the
-//! source's revision.
+//! Builds the segments of an archive's log from the events and probes of successive watches, and detects when the *source* cluster may no longer have the history in its *timeline* (its part of the archive).
+//!
+//! A *segment* has consecutive revisions. The builder fills one *open* segment, and then *closes* it for the appender, which stores it in the bucket. A *probe* is a linearizable read of the source's revision. Once the revision of a probe is stored, so is every write from before the probe, which is how the archive's lag is measured. A *hole* is a range of revisions that the source compacted before they were archived.
 //!
 //! Each watch resumes at the last revision that was received, not after it. If the source sends
 //! different events for that revision, its history has diverged. This also protects against a watch
 //! that begins exactly at the compacted revision, which may lack that revision's deletes: they are
 //! archived already.
 //!
-//! Equal events prove an equal history only if each new or restored cluster gets a random id, as in
-//! mökv. An etcd that is rebuilt with its old flags keeps its id. So each watch of an etcd begins a
-//! new *lineage*: a series of watches that are known to follow one history. The appender records
-//! each new lineage as a reconnect point.
+//! Equal events prove an equal history only if each new or restored cluster gets a random id, as in mökv. An etcd that is rebuilt with its old flags keeps its id. So each watch of an etcd begins a new *lineage*: a series of watches that are known to follow one history. The appender begins a new *epoch* of the log for each lineage, so that a restore does not mix two histories unnoticed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,8 +18,7 @@ use super::segment::{
     SegmentContent,
 };
 
-/// The maximum interval between two stored probes. The archive of an idle source therefore looks up
-/// to this old, or half its retention if that is less.
+/// The maximum interval between two stored probes (reads of the source's revision). The newest restorable state of an idle source therefore looks up to this old, or half its retention if that is less.
 pub(super) const PROBE_INTERVAL_MS: u64 = 30_000;
 /// The size in memory at which a segment is closed. A single revision may exceed it.
 const FULL_SEGMENT_BYTES: usize = 4 << 20;
@@ -31,11 +27,9 @@ const ITEM_OVERHEAD_BYTES: usize = 96;
 /// The timeout for a resumed watch to resend the last archived revision. That revision never
 /// arrives if a compaction has removed its events.
 const COMPARE_TIMEOUT_MS: u64 = 5000;
-/// The maximum time for which a segment with a change stays open, so that it can include a probe
-/// from after that change.
+/// The maximum time for which a segment with a change stays open. It waits for a later read of the source's revision, which proves up to which time the log is complete.
 const PROBE_WAIT_MS: u64 = 500;
-/// The maximum number of probes that wait for the watch to reach their revision, and of those that
-/// wait for their segment to be stored.
+/// The maximum length of each queue of probes: `early_probes` and `unconfirmed_probes`.
 const MAX_PROBES: usize = 16 << 10;
 /// An upper bound for the revisions that any etcd commits in a millisecond.
 const MAX_REVISIONS_PER_MS: u64 = 100;
@@ -58,6 +52,25 @@ pub struct SourceStatus {
     pub revision: u64,
 }
 
+/// A probe (a read of the source's revision) that does not count for the archive's lag yet, because the segments with its revision are not stored.
+#[derive(Clone, Copy)]
+pub(super) struct UnconfirmedProbe {
+    /// The number of this builder's segments that must be stored before the probe counts.
+    pub(super) needed_segments: u64,
+    /// The monotonic time at which the probe was sent.
+    pub(super) sent_ms: u64,
+}
+
+/// States how a revision from the watch relates to those received before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RevisionOrder {
+    /// The revision is the next one, or was already received.
+    InOrder,
+    /// The watch has skipped revisions, so this one was not added.
+    AfterGap,
+}
+
+/// Collects the revisions and probes of successive watches into segments.
 #[derive(Default)]
 pub(super) struct SegmentBuilder {
     /// The header of the last closed segment, or `None` until a timeline has begun.
@@ -66,8 +79,7 @@ pub(super) struct SegmentBuilder {
     pub(super) last_revision: u64,
     /// True if the source has compacted `last_revision`, so that no watch can resume there.
     is_compacted: bool,
-    /// True if the timeline may only be continued once the source has resent the last archived
-    /// revision with the same events.
+    /// True if the source may only continue this timeline once it has resent the last archived revision with the same events. That is required if several timelines have its cluster id.
     needs_match: bool,
     source: SourceStatus,
     /// The monotonic deadline for a new watch to resend the last archived revision. `None` while no
@@ -85,9 +97,8 @@ pub(super) struct SegmentBuilder {
     early_probes: VecDeque<(RevisionProbe, u64)>,
     /// The first probe from this monotonic time on is stored, even if the source is idle.
     pub(super) probe_due_ms: u64,
-    /// The probes that do not count for the lag yet. Each entry has the number of segments that
-    /// must be stored before the probe counts, and the monotonic time at which it was sent.
-    pub(super) unconfirmed_probes: VecDeque<(u64, u64)>,
+    /// The probes that wait for their segments to be stored, oldest first.
+    pub(super) unconfirmed_probes: VecDeque<UnconfirmedProbe>,
 
     open: SegmentContent,
     open_bytes: usize,
@@ -110,6 +121,7 @@ enum ComparisonOutcome {
 }
 
 impl SegmentBuilder {
+    /// Creates a builder that continues the log after the segment with the header `tip`.
     pub(super) fn starting_after(
         tip: Option<ArchiveSegmentHeader>,
         is_compacted: bool,
@@ -125,7 +137,7 @@ impl SegmentBuilder {
         }
     }
 
-    /// Returns the first revision of the next watch, or `None` for the one after the source's.
+    /// Returns the first revision of the next watch, or `None` to begin after the source's current revision.
     pub(super) fn resume_at(&self) -> Option<u64> {
         (self.previous.is_some() && !self.is_compacted).then_some(self.last_revision.max(1))
     }
@@ -141,8 +153,7 @@ impl SegmentBuilder {
         now: ClockReading,
         source: SourceStatus,
     ) -> Result<(), DivergenceReason> {
-        // A restored etcd keeps its id. If revisions cannot be compared, the only sign of a restore
-        // with a bump is a rise of the revision that is too fast for real writes.
+        // A restored etcd keeps its id. If no revision can be compared, a restore that bumped the revision shows only in that the revision has risen faster than real writes can explain.
         let is_bumped = |previous: ArchiveSegmentHeader| {
             let unseen_ms =
                 now.wall_ms.abs_diff(previous.extent.complete_until_ms) + PROBE_INTERVAL_MS;
@@ -211,16 +222,15 @@ impl SegmentBuilder {
         self.early_probes.clear();
     }
 
-    /// Handles a revision from the watch. `leases` has the TTLs of its leases, and possibly of
-    /// others. Returns false if the watch has skipped revisions.
+    /// Handles a revision from the watch. `leases` has the TTLs of its leases, and possibly of others. Fails if the source has another history.
     pub(super) fn on_revision(
         &mut self,
         arrival: ClockReading,
         (revision, events): (u64, EncodedEvents),
         leases: &BTreeMap<i64, u64>,
-    ) -> Result<bool, DivergenceReason> {
+    ) -> Result<RevisionOrder, DivergenceReason> {
         let digest = self.previous.and_then(|header| header.digest);
-        if let Some(digest) = digest.filter(|_| revision == self.last_revision) {
+        if revision == self.last_revision && let Some(digest) = digest {
             // The watch resends the last archived revision, which must have the same events.
             if !digest.matches(events.digest()) {
                 return Err(DIFFERENT_EVENTS);
@@ -239,15 +249,14 @@ impl SegmentBuilder {
                 self.record_reached_probes();
             }
 
-            let ids = (!leases.is_empty()).then(|| events.iter().map(|event| event.lease));
-            self.open
-                .leases
-                .extend(ids.into_iter().flatten().filter_map(|id| leases.get_key_value(&id)));
+            if !leases.is_empty() {
+                let used = events.iter().filter_map(|event| leases.get_key_value(&event.lease));
+                self.open.leases.extend(used);
+            }
 
-            // A probe that is still waiting saw this revision or a later one, so its response may
-            // give an earlier time than the arrival.
+            // A probe that waits for the watch to catch up has already seen this revision or a later one. Its response may therefore show an earlier time for the revision than the arrival does.
             let received_ms =
-                self.early_probes.front().map_or(u64::MAX, |early| early.0.received_ms);
+                self.early_probes.front().map_or(u64::MAX, |(probe, _)| probe.received_ms);
             let time_ms = arrival.wall_ms.min(received_ms);
             let is_late = revision <= self.source.revision;
 
@@ -258,7 +267,7 @@ impl SegmentBuilder {
         }
 
         self.record_reached_probes();
-        Ok(revision <= self.last_revision)
+        Ok(if revision <= self.last_revision { RevisionOrder::InOrder } else { RevisionOrder::AfterGap })
     }
 
     /// Handles a probe: the source's revision, read between `sent` and `received`.
@@ -285,7 +294,7 @@ impl SegmentBuilder {
     fn record_reached_probes(&mut self) {
         while !self.is_comparing()
             && let Some((probe, mono_ms)) =
-                self.early_probes.pop_front_if(|early| early.0.revision <= self.last_revision)
+                self.early_probes.pop_front_if(|(probe, _)| probe.revision <= self.last_revision)
         {
             // Keep only the first and the last of several probes with the same revision, since they
             // imply those in between.
@@ -303,21 +312,19 @@ impl SegmentBuilder {
                 }
             }
 
-            // The segment is due at once if the probe covers one of its changes, or if no probe was
-            // stored for a long time.
+            // Close the segment at once if this probe (a read of the source's revision) has seen one of its changes, or if no probe was stored for a long time.
             let has_change = probe.revision + self.open.changes.len() as u64 > self.last_revision;
             if has_change || mono_ms >= self.probe_due_ms {
                 self.close_due_ms = Some(0);
                 self.probe_due_ms = mono_ms + PROBE_INTERVAL_MS;
             }
 
-            // The probe counts for the lag once the closed segments are stored, and also the open
-            // one if that is due. It replaces an earlier probe that waits for the same segments.
+            // The probe shows that the archive is up to date only once the closed segments are stored, and also the open one if that is due. It replaces an earlier probe that waits for the same segments.
             let is_open_due = self.close_due_ms == Some(0);
             let needed = if is_open_due { self.closed_count + 1 } else { self.closed_count };
             let is_full = self.unconfirmed_probes.len() >= MAX_PROBES;
-            self.unconfirmed_probes.pop_back_if(|last| last.0 == needed || is_full);
-            self.unconfirmed_probes.push_back((needed, mono_ms));
+            self.unconfirmed_probes.pop_back_if(|last| last.needed_segments == needed || is_full);
+            self.unconfirmed_probes.push_back(UnconfirmedProbe { needed_segments: needed, sent_ms: mono_ms });
         }
 
         if self.open_bytes >= FULL_SEGMENT_BYTES {

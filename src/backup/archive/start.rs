@@ -1,5 +1,6 @@
-//! Chooses the timeline that an archiver writes. It continues the newest timeline whose history the
-//! source cluster has not contradicted, or else begins a new one.
+//! Chooses the timeline that an archiver writes. A *timeline* is the part of an archive with the history of one cluster. The archiver continues the newest timeline whose history its own cluster, the *source*, has not contradicted, or else begins a new one.
+//!
+//! An archiver is a state machine. When it ends, the code that drives it reads a new [`ArchiverStart`] and creates a successor.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,8 +20,7 @@ const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 pub enum ArchiverEndReason {
     /// The archiver's view of the log is outdated, so the end of the log must be read again.
     Reopen,
-    /// The source cannot resume the watch after this revision. That leaves a hole, unless another
-    /// archiver has extended the log meanwhile.
+    /// The source cannot resume the watch after this revision. That leaves a gap in the log, unless another archiver has extended the log meanwhile.
     Compacted(u64),
     /// The timeline cannot be continued, for this reason.
     LeaveTimeline(String),
@@ -31,8 +31,9 @@ pub enum ArchiverEndReason {
 pub struct ArchiverCarryOver {
     /// The timelines that were found not to be continuable with this source.
     pub(super) rejected_timelines: BTreeSet<u32>,
-    /// A timeline, and a revision at which the source cannot resume.
+    /// The number of a timeline, and a revision in it at which the source cannot resume a watch.
     pub(super) compacted: Option<(u32, u64)>,
+    /// The clock that advances only while an archiver runs.
     pub(super) uptime: UptimeClock,
 }
 
@@ -44,10 +45,12 @@ pub struct ArchiverStart {
     /// continued.
     pub corruption: Option<ArchiveError>,
     pub(super) carried: ArchiverCarryOver,
+    /// The latest state of the timeline, as the listing found it.
     pub(super) checked: TimelineCheck,
     /// True if a newer timeline has the same cluster id. The id then does not identify the
     /// timeline, so the source must resend its last revision with the same events.
     pub(super) needs_match: bool,
+    /// The greatest reading in the archive of the uptime clock, which advances only while an archiver runs.
     pub(super) uptime_ms: Option<u64>,
     /// The retention that a new timeline gets if `--retention` is not set: the longest in the
     /// archive.

@@ -1,4 +1,4 @@
-//! Finds the revision that the source cluster had at a given time.
+//! Finds the revision that an archived cluster, the *source*, had at a given time.
 //!
 //! There are two kinds of evidence. The arrival of a change, or the response to a probe (a
 //! linearizable read of the revision), shows that the source had *reached* a revision by then. Only
@@ -13,6 +13,8 @@
 //!
 //! A clock can be wrong, so times need not rise with revisions. Therefore only evidence near the
 //! given time counts, and a wrong date affects only the period whose times it recorded.
+//! The evidence is in the archive's *base backups* (full backups) and in the *segments* of its log, which are read only as far as the search needs them. Each observation has an *epoch*: the number of a part of the log in which the source provably had one history. Segments in the older format 1 have no probes.
+
 
 use super::catalog::{RestorableSpan, TimelineCatalog};
 use super::layout::{ArchiveError, BaseBackup, LogObject};
@@ -21,8 +23,7 @@ use super::segment::{ArchiveExtent, ArchiveSegment};
 
 /// The maximum uncertainty of a time that is accepted without a warning.
 pub const TOLERANCE_MS: u64 = 2000;
-/// The distance from the requested time within which evidence counts. A running archiver stores a
-/// probe at least twice in this period.
+/// The distance from the requested time within which an observation of the source's revision counts. A running archiver stores at least two observations in this period.
 const NEAR_MS: u64 = 60_000;
 
 /// An observation of the source's revision at some time. For a part of the log that was not read
@@ -64,6 +65,7 @@ impl TimeEvidence {
         }
     }
 
+    /// Returns the highest revision and the epoch, which together identify a state of the source.
     fn state(&self) -> (u64, u64) {
         (self.revisions.1, self.epoch)
     }
@@ -117,13 +119,11 @@ pub(super) fn find(
         search.read(unread.kind)?;
     };
 
-    // The result is exact if the next probe saw the same revision. The nearest evidence must also
-    // be within the retention: beyond it, pruning may have deleted the evidence that a clock was
-    // behind.
+    // The result is exact if the next probe (a read of the source's revision) saw the same revision. The nearest evidence must also be within the retention. Beyond it, pruning may have deleted the segments that would show that a clock was behind.
     let retention_ms = catalog.tip.and_then(|tip| tip.retention_ms).unwrap_or(u64::MAX);
-    let is_exact = reached.zip(after).is_some_and(|(reached, after)| reached.0 == after.0)
+    let is_exact = reached.zip(after).is_some_and(|((state, _), (next_state, _))| state == next_state)
         && nearest.is_some_and(|(_, nearest_ms)| time_ms - nearest_ms <= retention_ms.max(NEAR_MS));
-    if let Some((first, loss)) = search.loss.filter(|_| !is_exact) {
+    if !is_exact && let Some((first, loss)) = search.loss {
         return Err(catalog.unreadable_error(first, loss));
     }
 
@@ -142,9 +142,7 @@ pub(super) fn find(
     Ok((revision, epoch, (!is_exact).then_some(warning)))
 }
 
-/// Returns true if no log continues `base`, while the log of another epoch passes through its
-/// revision and beyond `time_ms`. Such a base backup is ignored as evidence. This happens if the
-/// segment that began its epoch was lost, and a second archiver continued the old epoch.
+/// Returns true if no log continues `base`, while another part of the log passes through its revision and beyond `time_ms`. Such a base backup may have another history, so it is ignored as evidence. This happens if the segment that began its epoch was lost, and a second archiver continued the old epoch.
 fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bool {
     let passes = |RestorableSpan { first, last, .. }: &RestorableSpan| {
         (first.revision..=last.revision).contains(&base.revision)
@@ -156,8 +154,7 @@ fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bo
 }
 
 impl TimeSearch<'_> {
-    /// Reads the segments of format 1 around the requested time. The catalog lacks their times, so
-    /// this does a binary search, and assumes that the times rise.
+    /// Reads the segments in the older format 1 around the requested time. The catalog lacks their times, so this does a binary search, and assumes that the times rise.
     fn bisect(&mut self) -> Result<(), UnrestorablePoint> {
         let objects = &self.catalog.objects;
         let mut unknown =
@@ -259,6 +256,7 @@ impl TimeSearch<'_> {
         Ok(())
     }
 
+    /// Decodes a segment, and adds its changes and probes as evidence.
     fn add(&mut self, object: &LogObject, segment: &ArchiveSegment) -> Result<(), ArchiveError> {
         let content =
             segment.content().map_err(|cause| self.catalog.timeline.decode_error(object, cause))?;
@@ -269,8 +267,7 @@ impl TimeSearch<'_> {
 
         let mut next = extent.start.revision;
         for together in content.changes.chunk_by(|one, other| one.time_ms == other.time_ms) {
-            // Format 1 has no probes, so the arrival of a change during a watch counts as the time
-            // of its write.
+            // The older format 1 stores no reads of the source's revision. So if a change arrived while a watch was open, its arrival counts as the time of its write.
             if segment.header.is_format_1() && !together[0].is_late {
                 add(EvidenceKind::NotPassed, next - 1, together[0].time_ms);
             }

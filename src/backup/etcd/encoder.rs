@@ -5,9 +5,9 @@
 //!                                 └─ merge again ────────> write them
 //! ```
 //!
-//! etcd orders versions by revision, but a view of the store returns the versions from before the
-//! compaction by key. So each page of the view is sorted separately, and the sorted runs are
-//! merged. That takes eight bytes for each version, and copies no value.
+//! The input is a *view*, a frozen state of mökv's store, which is read in batches (`ViewPage`). etcd orders versions by revision, but a view returns the versions from before the compaction by key. So each batch is sorted separately, into a *run*, and the runs are merged. That takes eight bytes for each version, and copies no value.
+//!
+//! The first pages of a bbolt file state its size. So one pass only counts the pages, and a second pass writes them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -38,7 +38,7 @@ const BUCKETS: [&str; 10] = [
 /// The memory overhead of a lease, user or other record outside the bucket `key`.
 const RECORD_OVERHEAD_BYTES: usize = 160;
 
-/// The keys and values of the small buckets, by bucket.
+/// The records of all bbolt buckets except `key`: each value, by the name of its bucket and its key.
 type SmallBucketRecords = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
 
 /// Versions in the order of their revisions.
@@ -76,15 +76,14 @@ impl SortedRun {
     }
 }
 
-/// Collects all pages of a view of the store, and then produces the etcd database in bounded steps.
-/// A first pass computes its size, and a second pass writes it.
+/// Collects all batches of a frozen state of the store, and then produces the etcd database in bounded steps. A first pass computes its size, and a second pass writes it.
 pub(crate) struct EtcdEncoder {
     runs: Vec<SortedRun>,
     /// The next version of each run in this pass: its revision, the run and the position.
     heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
     /// The revision of the last version that was written, and its sub-revision.
     last_key: (Revision, u64),
-    /// The revision of the store, if it may result from a revision bump and so have no version.
+    /// The store's revision, if a restore may have bumped it to that value. No version then has this revision, so an empty record must be written for it.
     bumped_to: Option<Revision>,
     /// The records that this pass has yet to visit, and those for the next pass.
     records: [SmallBucketRecords; 2],
@@ -127,14 +126,15 @@ impl EtcdEncoder {
         encoder
     }
 
-    /// Adds a page of the view. The claims of locks are dropped because etcd has none, so there a
-    /// lock stays until its lease ends.
+    /// Adds a batch of the store's contents. It drops the *claims*, which record the calls that wait for a lock, because etcd has none. So in etcd, the key of such a call stays until its lease ends.
     pub(crate) fn push(&mut self, ViewPage { mut versions, leases, auth, .. }: ViewPage) {
         for lease in leases {
             let record = LeaseRecord { id: lease.id, ttl_s: lease.ttl_s.cast_signed(), left_s: 0 };
             self.insert("lease", lease.id.to_be_bytes(), record.encode_to_vec());
         }
-        auth.into_iter().for_each(|part| self.push_auth(*part));
+        if let Some(part) = auth {
+            self.push_auth(*part);
+        }
         versions.sort_by_key(Version::revision);
         versions.shrink_to_fit();
         self.runs.push(SortedRun::Stored(versions));
@@ -221,7 +221,9 @@ impl EtcdEncoder {
             self.bucket = 0;
             self.last_key = Default::default();
             self.records.swap(0, 1);
-            (0..self.runs.len()).for_each(|run| self.advance(run, 0));
+            for run in 0..self.runs.len() {
+                self.advance(run, 0);
+            }
         }
     }
 

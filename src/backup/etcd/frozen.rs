@@ -1,4 +1,4 @@
-//! Reads the members and alarms from an etcd database, for a migration in place.
+//! Reads the members and alarms from an etcd database, for a *migration in place*, in which mökv starts on the data directories of a stopped etcd cluster.
 //!
 //! `mokv migrate freeze` raises the alarm CORRUPT for a member that does not exist. etcd applies no
 //! write after that log entry, so every database that has the alarm also has all acknowledged

@@ -15,6 +15,7 @@ use crate::backup::label::BackupLabel;
 #[derive(Debug)]
 pub(crate) struct EtcdLastChange {
     revision: u64,
+    /// The key and the value, as they are in the file.
     record: (Bytes, Bytes),
 }
 
@@ -36,6 +37,7 @@ impl EtcdLastChange {
     }
 }
 
+/// Reads the revision and the last change of a snapshot, without verifying the file.
 pub(crate) fn label(mut file: impl Read + Seek) -> Result<BackupLabel, BackupError> {
     let has_hash = !file.seek(SeekFrom::End(0))?.is_multiple_of(SECTOR_BYTES);
     let mut bolt = open(file)?;

@@ -1,9 +1,8 @@
-//! Reads etcd's write-ahead log, as far as a migration in place needs it: the member's id, and
-//! whether the alarm that `mokv migrate freeze` raised still blocks writes.
+//! Reads two facts from etcd's write-ahead log: the member's id, and whether etcd is still *frozen*. `mokv migrate freeze` raises an alarm that blocks all writes, so that mökv can take over etcd's data directories without losing any.
 //!
 //! ```text
 //!   file     frames, then zeros
-//!   frame    length u56, 0x80 + padding u8, a `walpb.EtcdWalRecord`, padding to 8 bytes
+//!   frame    length u56, 0x80 + padding u8, a walpb.Record, padding to 8 bytes
 //! ```
 //!
 //! etcd commits its database up to 100 ms after it applies an entry. So a database may still have
@@ -80,8 +79,7 @@ struct EtcdLogEntry {
     data: Bytes,
 }
 
-/// The part of `etcdserverpb.InternalRaftRequest` that matters here: requests that change an alarm,
-/// and the writes that the alarm blocks.
+/// The part of etcd's message etcdserverpb.InternalRaftRequest that matters here: requests that change an alarm, and the writes that the freeze alarm blocks.
 #[derive(Message)]
 struct EtcdRaftRequest {
     #[prost(oneof = "EtcdRequestKind", tags = "4, 5, 6, 7, 8, 9, 10")]
@@ -183,15 +181,14 @@ impl EtcdLog {
             _ => {}
         }
 
-        // etcd 3.4 stores its consistent index only together with a write, so the entries after
-        // that index may clear an earlier freeze. That is harmless once a new freeze is committed
-        // with no write in between.
+        // etcd 3.4 stores its consistent index only together with a write, so the entries after that index may include the clearing of an earlier freeze alarm. That is harmless once the alarm is raised again and committed with no write in between.
         if self.raised_again_at.take_if(|index| *index <= self.state.commit).is_some() {
             self.cleared_at = None;
         }
         Ok(())
     }
 
+    /// Tracks how a log entry affects the freeze alarm: it may clear it, raise it again, or write while it is cleared.
     fn append(&mut self, EtcdLogEntry { kind, index, data }: EtcdLogEntry) {
         // An entry overwrites all entries from its index on, so forget what those did.
         self.raised_again_at.take_if(|raised_at| *raised_at >= index);

@@ -3,15 +3,18 @@
 //! The snapshot is a bbolt file (`bolt`) and its SHA-256. A member's own `db` file has no SHA-256.
 //!
 //! ```text
-//!  bucket     key                                           value
-//!  key        revision u64, `_`, step u64, `t` if a delete  mvccpb.KeyValue; a delete has only the key
-//!             the same, at the revision of a bump           nothing
-//!  lease      id                                            leasepb.Lease
-//!  meta       finishedCompactRev, scheduledCompactRev       a revision, as in `key`
-//!  auth       authEnabled, authRevision                     u8, u64
-//!  authUsers  name                                          authpb.User
-//!  authRoles  name                                          authpb.Role
+//!  bucket     key                                      value
+//!  key        revision u64, `_`, sub revision u64      mvccpb.KeyValue of a put
+//!  key        revision u64, `_`, sub revision u64, `t` mvccpb.KeyValue with only the deleted key
+//!  key        revision u64, `_`, 0 u64                 empty: marks a revision bump
+//!  lease      id                                       leasepb.Lease
+//!  meta       finishedCompactRev, scheduledCompactRev  a revision, encoded as in the bucket `key`
+//!  auth       authEnabled, authRevision                u8, u64
+//!  authUsers  name                                     authpb.User
+//!  authRoles  name                                     authpb.Role
 //! ```
+//!
+//! The sub revision numbers the changes within one revision. A restore may *bump* the revision, which raises it without a change, so that clients never see it go back. etcd takes its revision from the last record of the bucket `key`, so a bump writes an empty record at the new revision.
 
 pub(crate) mod bolt;
 mod encoder;
@@ -40,8 +43,7 @@ struct LeaseRecord {
     id: i64,
     #[prost(int64, tag = "2")]
     ttl_s: i64,
-    /// The time that was left at the last checkpoint, or 0. Without checkpoints, etcd never resets
-    /// it.
+    /// The time that was left at the lease's last checkpoint, or 0 without one. After a restart, etcd gives the lease this time instead of its whole TTL. While checkpoints are turned off, etcd does not reset the value at a renewal, so it may be outdated, and the lease may then get less than its TTL.
     #[prost(int64, tag = "3")]
     left_s: i64,
 }

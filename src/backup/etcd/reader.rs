@@ -1,8 +1,6 @@
-//! Converts a snapshot of etcd 3.4 to 3.7 to the parts of a backup.
+//! Converts a snapshot of etcd 3.4 to 3.7 to the *parts* of a backup: the header, users and roles, leases, batches of key versions, and the footer that mökv's own format consists of.
 //!
-//! etcd's bucket `key` holds the history in the order of revisions. It may still contain versions
-//! that an unfinished compaction was to remove, and versions beyond mökv's limits. The reader
-//! passes those on, and the restore plan decides what to do with them.
+//! etcd's bucket `key` holds the history in the order of revisions. It may still contain versions that an unfinished compaction was to remove, and versions beyond mökv's limits. The reader passes those on, and the restore plan (`backup::plan`) decides what to do with them. An empty record in that bucket marks a *bump*: an earlier restore raised the revision without a change.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -59,8 +57,7 @@ impl EtcdCompaction {
         self.scheduled.max(self.finished)
     }
 
-    /// Returns true if the compaction that belongs to a revision bump has not run yet. `etcdutl`
-    /// schedules it, and etcd runs it at its next start.
+    /// Returns true if a restore has bumped the revision to `bumped_to`, and the compaction at that revision has not run yet. `etcdutl` schedules that compaction, and etcd runs it at its next start.
     pub(crate) fn is_bump_pending(self, bumped_to: Option<u64>) -> bool {
         bumped_to == Some(self.scheduled) && self.finished != self.scheduled
     }
@@ -72,10 +69,12 @@ pub(crate) struct EtcdSnapshotReader<R> {
     bolt: BoltReader<R>,
     bytes: u64,
     revision: u64,
+    /// The revision of the last record that only bumps the revision, if one was read.
     bumped_to: Option<u64>,
-    /// The header, auth and lease parts, which precede the keys, and how many of them this pass has
-    /// returned.
-    leading_parts: (Vec<SnapshotPart>, usize),
+    /// The header, auth and lease parts, which precede the keys.
+    leading_parts: Vec<SnapshotPart>,
+    /// The number of `leading_parts` that this pass has returned.
+    leading_returned: usize,
     /// The position in the history. `None` before the first pass, and once the footer was returned.
     history: Option<HistoryCursor>,
 }
@@ -85,7 +84,7 @@ struct HistoryCursor {
     cursor: BoltCursor,
     /// The revision of the last record that was read.
     revision: u64,
-    /// The revision of the last bump record that was read.
+    /// The revision of the last empty record that was read. A restore writes one to bump the revision.
     bumped_to: Option<u64>,
 }
 
@@ -140,7 +139,8 @@ impl<R: Read + Seek> EtcdSnapshotReader<R> {
                 bytes,
                 revision,
                 bumped_to: None,
-                leading_parts: (leading_parts, 0),
+                leading_parts,
+                leading_returned: 0,
                 history: None,
             },
             metadata,
@@ -162,13 +162,13 @@ impl<R: Read + Seek> EtcdSnapshotReader<R> {
 impl<R: Read + Seek> PartReader for EtcdSnapshotReader<R> {
     fn rewind(&mut self) -> Result<(), BackupError> {
         self.history = Some(HistoryCursor::open(&mut self.bolt)?);
-        self.leading_parts.1 = 0;
+        self.leading_returned = 0;
         Ok(())
     }
 
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
-        if let Some(part) = self.leading_parts.0.get(self.leading_parts.1) {
-            self.leading_parts.1 += 1;
+        if let Some(part) = self.leading_parts.get(self.leading_returned) {
+            self.leading_returned += 1;
             return Ok(Some(part.clone()));
         }
 
@@ -264,6 +264,7 @@ pub(super) fn bucket(
     bolt.bucket(name)?.ok_or(BackupError::MissingBucket(name))
 }
 
+/// Verifies the SHA-256 at the end of a file of `len_bytes`.
 fn check_hash(
     file: &mut (impl Read + Seek),
     len_bytes: u64,

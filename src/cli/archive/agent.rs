@@ -1,5 +1,6 @@
-//! Sends the HTTP requests of `object_store` through ureq, so that the program needs no second HTTP
-//! client.
+//! Sends the HTTP requests of `object_store` through ureq, so that the program needs no second HTTP client.
+//!
+//! The requests go to the cloud bucket of an archive, or to a *credential service*, which issues the tokens for a role. They come from an *archiver* (`mokv archive run`), which writes the archive, or from a command that reads it.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -27,7 +28,7 @@ pub(super) const MAX_REQUESTS: usize = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a connection on which no bytes move.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The maximum size of a response body, which is the size of the largest possible segment.
+/// The maximum size of a response body, which is the size of the largest possible object in an archive's log.
 const MAX_BODY_BYTES: u64 = 3 << 30;
 /// Headers that identify a request to the bucket. Requests to a credential service have neither.
 const BUCKET_HEADERS: [&str; 2] = ["x-amz-date", "x-ms-version"];
@@ -90,7 +91,9 @@ impl BucketAgent {
 
     /// Makes requests to these URLs of credential services bypass any proxy.
     pub(super) fn bypassing(mut self, urls: impl IntoIterator<Item = String>) -> BucketAgent {
-        urls.into_iter().for_each(|url| self.proxies.bypass(&url));
+        for url in urls {
+            self.proxies.bypass(&url);
+        }
         self
     }
 
@@ -153,18 +156,18 @@ impl BucketAgent {
         };
 
         let status = response.status();
-        let is_own = is_for_bucket(request) && responses::is_from_bucket(request, &response);
+        let is_bucket_response = is_for_bucket(request) && responses::is_from_bucket(request, &response);
         let outcome = match status.as_u16() {
             429 => BucketAttemptResult::Throttled,
             400 if is_request_timeout(&response) => BucketAttemptResult::Throttled,
-            408 | 500 | 502..=504 if is_own => BucketAttemptResult::Throttled,
+            408 | 500 | 502..=504 if is_bucket_response => BucketAttemptResult::Throttled,
             408 | 500 | 502..=504 | 520..=524 => BucketAttemptResult::Unreachable,
-            _ if is_own => BucketAttemptResult::Responded,
+            _ if is_bucket_response => BucketAttemptResult::Responded,
             _ => BucketAttemptResult::OtherServer,
         };
 
         let result = match is_for_bucket(request) {
-            true if !is_own && (status.is_success() || status == StatusCode::NOT_FOUND) => {
+            true if !is_bucket_response && (status.is_success() || status == StatusCode::NOT_FOUND) => {
                 let text = format!(
                     "an answer with {status} is cut off, or not from the bucket; check the endpoint and any proxy"
                 );
@@ -206,6 +209,7 @@ impl BucketAgent {
         Ok(Response::from_parts(head, body))
     }
 
+    /// Sends a request through its proxy, with the read timeout for its kind, and returns the response with its body unread.
     fn run(
         &self,
         head: http::request::Parts,

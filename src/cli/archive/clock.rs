@@ -10,6 +10,7 @@ pub(super) fn mono_ms() -> u64 {
     (now.tv_sec * 1000 + now.tv_nsec / 1_000_000).cast_unsigned()
 }
 
+/// Reads the bucket's wall clock, which gives the times in an archive, and this machine's monotonic clock.
 pub(super) fn now(bucket: &dyn ArchiveBucket) -> ClockReading {
     ClockReading { wall_ms: bucket.now_ms(), mono_ms: mono_ms() }
 }

@@ -18,8 +18,7 @@ use crate::server::private;
 
 /// The name prefix of a temporary file, which is renamed once it is completely written.
 const TEMP_FILE_PREFIX: &str = ".mokv-part-";
-/// The time without a write after which a temporary file is assumed to be left over from a killed
-/// archiver.
+/// The time without a write after which a temporary file is assumed to be left over from a killed `mokv archive run`.
 const TEMP_FILE_LIFETIME: Duration = Duration::from_hours(1);
 
 pub(super) struct DirectoryBucket {
@@ -79,10 +78,10 @@ impl DirectoryBucket {
     /// the root. Returns the file and its size.
     fn stage(&self, name: &str, content: &mut dyn Read) -> io::Result<(NamedTempFile, u64)> {
         self.check_root_exists()?;
-        let part = tempfile::Builder::new().prefix(TEMP_FILE_PREFIX).tempfile_in(&self.root);
-        let part = part.map_err(|error| self.classify_error(error.kind().into()))?;
+        let temp_file = tempfile::Builder::new().prefix(TEMP_FILE_PREFIX).tempfile_in(&self.root);
+        let temp_file = temp_file.map_err(|error| self.classify_error(error.kind().into()))?;
 
-        let mut out = BufWriter::with_capacity(1 << 20, PacedFile::new(part.as_file()));
+        let mut out = BufWriter::with_capacity(1 << 20, PacedFile::new(temp_file.as_file()));
         let bytes = io::copy(content, &mut out)?;
         out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_data()?;
 
@@ -93,7 +92,7 @@ impl DirectoryBucket {
                 created => created.and_then(|()| sync_parent(&folder))?,
             }
         }
-        Ok((part, bytes))
+        Ok((temp_file, bytes))
     }
 }
 
@@ -163,8 +162,8 @@ impl ArchiveBucket for DirectoryBucket {
 
     fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64> {
         let path = self.root.join(name);
-        let (part, bytes) = self.stage(name, content)?;
-        part.persist(&path)?;
+        let (temp_file, bytes) = self.stage(name, content)?;
+        temp_file.persist(&path)?;
         sync_parent(&path).map(|()| bytes)
     }
 

@@ -69,6 +69,7 @@ pub(super) fn is_unexpanded(name: &str) -> bool {
         || [('%', '%'), ('<', '>'), ('{', '}')].into_iter().any(is_within)
 }
 
+/// Returns true if a path, in lower case, begins like a URL, a host name or a mistyped form of either.
 fn is_like_url(text: &str) -> bool {
     let first = text.split(['/', '\\']).next().unwrap_or_default();
     let is_separator = |rest: &str| {

@@ -1,4 +1,6 @@
 //! Formats the results, warnings and errors of archive operations as messages for the operator.
+//!
+//! The messages use the manual's terms. The *source* is the archived cluster, and a *timeline* is the history of one source. A *base* is a full backup, on which a restore replays the log. A *hole* is a range of revisions that the log missed. A *seam* is a place in the log where the archiver reconnected, and could not prove that the source still had the same history.
 
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use crate::cli::quoting::SuggestedCommand;
 const UNCONFIRMED: &str = "after a seam that no base confirms; unless the source was restored or \
                            rebuilt there, add --cross-seams";
 
+/// Formats a duration, with its whole days in front.
 pub(crate) fn duration(ms: u64) -> String {
     const DAY_MS: u64 = 24 * 3600 * 1000;
     let rest = crate::duration::format(Duration::from_millis(ms % DAY_MS));
@@ -38,7 +41,7 @@ pub(super) fn clock_skew_warning(bucket_ms: u64, local_ms: u64) -> Option<String
     })
 }
 
-/// Returns a warning if `chosen` was preferred to a timeline that overlaps it.
+/// Returns a warning if `chosen` was preferred to another timeline (the history of another cluster) that was archived at the same time.
 pub(crate) fn outlasted_warning(
     reader: &ArchiveReader,
     chosen: &TimelineCatalog,
@@ -51,8 +54,7 @@ pub(crate) fn outlasted_warning(
     ))
 }
 
-/// Returns the message that explains why reading `chosen` needs `--timeline`, if its source was
-/// rolled back.
+/// Returns the message that explains why reading `chosen` needs `--timeline`, if that timeline began below the last revision of an earlier one.
 pub(crate) fn rollback_warning(reader: &ArchiveReader, chosen: &TimelineCatalog) -> Option<String> {
     let pre_rollback = reader.pre_rollback_timeline(chosen)?;
     let earlier = pre_rollback.timeline.number;
@@ -221,6 +223,7 @@ pub(crate) enum PruneMode {
     DryRun,
 }
 
+/// Describes what a pruning has deleted in one timeline, or would delete.
 pub(crate) fn pruned(pruned: &PruneOutcome, mode: PruneMode) -> String {
     let PruneOutcome {
         timeline,
@@ -276,12 +279,17 @@ pub(crate) fn expired_timeline(
     )
 }
 
+/// Returns the text of an archiver's notice.
 pub(super) fn notice(notice: &ArchiverNotice, timeline: u32) -> String {
     match notice {
-        ArchiverNotice::Hole(first, last) => format!(
-            "the archive has a hole: the source compacted revisions {first} to {last} before \
+        ArchiverNotice::Hole(missed) => {
+            let first = missed.start();
+            let last = missed.end();
+            format!(
+                "the archive has a hole: the source compacted revisions {first} to {last} before \
              they were read; keep more history there"
-        ),
+            )
+        }
         ArchiverNotice::Retention(old, new) => {
             let old = old.map_or("none".to_owned(), duration);
 let new = duration(*new);

@@ -1,4 +1,6 @@
-//! The metrics of `mokv archive run`.
+//! The metrics of `mokv archive run`, which copies the changes of a cluster (the *source*) to an archive.
+//!
+//! The *lag* is the age of the newest state that can be restored. A *timeline* is the archived history of one cluster, a *base* is a full backup, and a *hole* is a range of revisions that the archive missed. The *spool* is a temporary file for changes that wait for the bucket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,8 +17,7 @@ use crate::backup::archive::ExpiredTimeline;
 
 pub(super) struct ArchiverMetrics {
     registry: Registry,
-    /// The monotonic time from which the lag is measured. This gauge is not exported; each scrape
-    /// computes `lag` from it.
+    /// The monotonic time of the newest state that can be restored. This gauge is not exported; each scrape computes `lag` from it.
     pub(super) lag_from_ms: IntGauge,
     lag: Gauge,
     pub(super) revision: IntGauge,
@@ -24,8 +25,7 @@ pub(super) struct ArchiverMetrics {
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
     pub(super) without_retention: IntGauge,
-    /// The expired timelines that the last pruning found. Each scrape copies their sizes to
-    /// `expired_bytes`.
+    /// The timelines (histories of earlier clusters) that the last pruning found to have ended more than a retention ago. Each scrape copies their sizes to `expired_bytes`.
     expired: Mutex<Vec<ExpiredTimeline>>,
     expired_bytes: IntGaugeVec,
     pub(super) holes: IntCounter,
@@ -105,7 +105,7 @@ impl ArchiverMetrics {
         metrics
     }
 
-    /// Returns the expired timelines, which only the operator can delete.
+    /// Returns the timelines that ended more than a retention ago, which only the operator can delete.
     pub(super) fn expired(&self) -> MutexGuard<'_, Vec<ExpiredTimeline>> {
         self.expired.lock().unwrap_or_else(PoisonError::into_inner)
     }

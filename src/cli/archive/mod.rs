@@ -1,9 +1,13 @@
 //! The I/O for writing and reading archives. Their logic is in `crate::backup::archive`.
 //!
-//! `run` drives an archiver, and `source` reads the cluster for it. `reader` opens an archive for
-//! the other commands. `directory` and `remote` implement the buckets. A remote bucket sends its
-//! requests through `agent`, which validates each response with `responses`, and takes its retry
-//! policy from `retry`.
+//! An archive holds full backups of a cluster and a log of every change since, in a directory or a cloud bucket.
+//!
+//! | modules | purpose |
+//! |---|---|
+//! | `run`, `source`, `spool`, `metrics`, `clock` | `mokv archive run`: reads the cluster, and writes the archive |
+//! | `reader`, `location`, `messages` | open an archive by its location, and report to the user |
+//! | `directory`, `remote`, `s3`, `azure` | implement the buckets |
+//! | `agent`, `proxy`, `responses`, `retry` | send the requests to a remote bucket, validate each response, and retry |
 
 mod agent;
 mod azure;

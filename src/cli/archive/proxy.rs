@@ -95,8 +95,7 @@ fn web_proxy(url: &str) -> Option<Proxy> {
     if is_web && is_whole { tunnel(&proxy) } else { None }
 }
 
-/// Makes the proxy use `CONNECT` for `http` URLs too. A proxy that forwards plain requests could
-/// serve stale responses from its cache.
+/// Makes the proxy use the HTTP method CONNECT for `http` URLs too. A proxy that forwards plain requests could serve stale responses from its cache.
 fn tunnel(proxy: &Proxy) -> Option<Proxy> {
     let mut tunnel = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
     if let Some(username) = proxy.username() {

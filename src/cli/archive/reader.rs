@@ -1,4 +1,6 @@
 //! Opens an archive by its location, and reads restore points from it, with messages for the user.
+//!
+//! An archive has one *timeline* for the history of each archived cluster. A timeline consists of *base backups*, which are full backups, and a log of the changes. A *restore point* is a revision or a time. A small *marker* object identifies a location as an archive.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -186,12 +188,12 @@ impl ArchiveHandle {
         let mut timelines =
             ArchiveTimeline::all(&self.bucket).map_err(|error| self.failed(error))?;
         timelines.retain(|timeline| number.is_none_or(|number| number == timeline.number));
-        match number.filter(|_| timelines.is_empty()) {
-            Some(number) => Err(self.failed(format!(
+        match number {
+            Some(number) if timelines.is_empty() => Err(self.failed(format!(
                 "there is no timeline {number}; `{}` lists them",
                 self.location.advice("archive status")
             ))),
-            None => Ok(timelines),
+            _ => Ok(timelines),
         }
     }
 
@@ -208,9 +210,7 @@ impl ArchiveHandle {
         Ok(ArchiveListing { archive: self, reader: reader.map_err(|error| self.failed(error))? })
     }
 
-    /// Lists as much as is needed to read the state at a restore point, or the latest state. Unless
-    /// `timeline` is given, the listing rejects a timeline whose source was rolled back.
-    /// `trusts_reconnects` is the value of `--cross-seams`.
+    /// Lists as much as is needed to read the state at a restore point, or the latest state. Unless `timeline` is given, the listing rejects a timeline that began below the last revision of an earlier one, because its cluster may have lost its data. `trusts_reconnects` is the value of `--cross-seams`.
     pub(crate) fn list_for_state(
         &self,
         timeline: Option<u32>,
@@ -218,11 +218,9 @@ impl ArchiveHandle {
         trusts_reconnects: bool,
     ) -> Result<ArchiveListing<'_>, CliError> {
         let mut listing = self.list(timeline, at.or(Some(RestorePoint::LATEST)))?;
-        listing
-            .reader
-            .catalogs
-            .iter_mut()
-            .for_each(|catalog| catalog.trusts_reconnects = trusts_reconnects);
+        for catalog in &mut listing.reader.catalogs {
+            catalog.trusts_reconnects = trusts_reconnects;
+        }
         Ok(listing)
     }
 }
@@ -315,14 +313,19 @@ impl ArchiveListing<'_> {
         Some(point)
     }
 
+    /// Prints which revision a restore point has selected, and any warnings about it, to stderr.
     fn report_point(&self, at: Option<RestorePoint>, point: &ResolvedPoint) {
         let timelines = self.reader.catalogs.len();
         let (lines, restore_warning) =
             messages::describe_point(&self.archive.location, at, point, timelines);
-        lines.iter().for_each(|line| note!("{line}"));
+        for line in lines {
+            note!("{line}");
+        }
 
         let outlasted = messages::outlasted_warning(&self.reader, self.catalog(point));
-        restore_warning.iter().chain(&outlasted).for_each(|warning| warning!("{warning}"));
+        for warning in restore_warning.iter().chain(&outlasted) {
+            warning!("{warning}");
+        }
     }
 
     pub(crate) fn catalog(&self, point: &ResolvedPoint) -> &TimelineCatalog {
@@ -335,7 +338,9 @@ impl ArchiveListing<'_> {
         let backup = backup.map_err(|error| {
             self.unrestorable_error(Some(RestorePoint::Revision(point.revision)), error)
         })?;
-        backup.warnings.iter().for_each(|warning| warning!("{warning}"));
+        for warning in &backup.warnings {
+            warning!("{warning}");
+        }
         Ok(backup)
     }
 
@@ -353,7 +358,7 @@ impl ArchiveListing<'_> {
     }
 }
 
-/// Returns the same message as a type of the client crate.
+/// Converts the server's `KeyValue` to the identical protobuf type of the client crate.
 pub(crate) fn for_client(version: KeyValue) -> mvccpb::KeyValue {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = version;
     mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease }

@@ -119,6 +119,7 @@ impl RemoteBucket {
         })
     }
 
+    /// Uploads `part` and then the rest of `content`, reading each part while the previous one is sent. Returns the total size.
     fn upload_parts(
         &self,
         upload: &mut Box<dyn MultipartUpload>,
@@ -178,6 +179,7 @@ fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
     content.take(PART_BYTES).read_to_end(&mut part).map(|_| part)
 }
 
+/// Converts an error of `object_store`. If the bucket has responded, the provider interprets the status and the body.
 fn to_io_error(provider: &BucketProvider, error: &object_store::Error) -> io::Error {
     let causes = || std::iter::successors(Some::<&dyn Error>(error), |cause| (*cause).source());
     let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());

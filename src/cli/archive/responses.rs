@@ -15,8 +15,7 @@ const REQUEST_IDS: [&str; 2] = ["x-amz-request-id", "x-ms-request-id"];
 const LISTINGS: [(&str, &str); 2] =
     [("list-type=2", "ListBucketResult"), ("comp=list", "EnumerationResults")];
 
-/// The possible first bytes of an archive's objects: the marker object, a segment or pack, and a
-/// gzipped base backup.
+/// The possible first bytes of an archive's objects: the object that marks the location as an archive, an object of the log, and a gzipped backup.
 const OBJECT_STARTS: [&[u8]; 3] = [b"mokv", b"MOKV", b"\x1f\x8b"];
 
 /// Returns true if `response` comes from the bucket, and is a complete response to `request`.
@@ -30,7 +29,7 @@ pub(super) fn is_from_bucket<T>(request: &Request<T>, response: &Response<Vec<u8
 
     let query = request.uri().query().unwrap_or_default();
     if let Some((_, root)) =
-        LISTINGS.iter().find(|listing| query.split('&').any(|pair| pair == listing.0))
+        LISTINGS.iter().find(|(parameter, _)| query.split('&').any(|pair| pair == *parameter))
     {
         return is_whole_listing(&String::from_utf8_lossy(body), root);
     }

@@ -15,8 +15,7 @@ pub(super) const MAX_OUTAGE: Duration = Duration::from_mins(2);
 /// The bounds of a pause between two attempts.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// The number of stalls that each double the timeout. Each of these timeouts is tried, even beyond
-/// [`MAX_OUTAGE`].
+/// The number of stalls (requests that time out without a response) that each double the timeout. Each of these timeouts is tried, even beyond [`MAX_OUTAGE`].
 const MAX_DOUBLINGS: u32 = 4;
 /// The length of an outage after which the user is warned.
 const NOTICEABLE_OUTAGE: Duration = Duration::from_secs(2);

@@ -1,6 +1,6 @@
-//! Runs `mokv archive run`: drives a [`TimelineArchiver`], executes its actions, and reports
-//! failures. Once the archive has caught up with the source for the first time, failures are
-//! retried instead of ending the command.
+//! Runs `mokv archive run`: drives a [`TimelineArchiver`], executes its actions, and reports failures. Once the archive has caught up with the source for the first time, failures are retried instead of ending the command.
+//!
+//! The archiver is a state machine without I/O. It copies the changes of a cluster, the *source*, to a *timeline*: the part of the archive with that cluster's history. A timeline has a log and *base backups*, which are full backups. Changes that have to wait for the bucket go to the *spool*, a temporary file. When an archiver ends, for example to leave its timeline, this driver starts a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -92,24 +92,24 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), CliError> {
         FileSpool::new(0).map_err(|error| CliError::Failed(error.to_string()))?;
         let archive = ArchiveHandle::prepare(&args.url)?;
         let signals = SignalReceiver::new(&[Signal::INT, Signal::TERM])?;
-        let (failing, stop, was_current, warned_unpruned, oversized) = Default::default();
         let driver = ArchiverDriver {
             args,
             archive,
             client,
             metrics,
             signals,
-            failing,
-            stop,
+            failing: BTreeMap::new(),
+            stop: None,
             has_reached_source: false,
-            was_current,
-            warned_unpruned,
-            oversized_warned_at: oversized,
+            was_current: false,
+            warned_unpruned: BTreeSet::new(),
+            oversized_warned_at: None,
         };
         driver.run().await
     })
 }
 
+/// The state of the command that outlives each archiver.
 struct ArchiverDriver<'a> {
     args: &'a RunArgs,
     archive: ArchiveHandle,
@@ -121,6 +121,7 @@ struct ArchiverDriver<'a> {
     /// Set after a signal: its monotonic time, and the deadline for archiving the last writes.
     stop: Option<(u64, Instant)>,
     has_reached_source: bool,
+    /// True once the archive has caught up with the source for the first time.
     was_current: bool,
     /// The timelines that were reported to have no retention.
     warned_unpruned: BTreeSet<u32>,
@@ -142,6 +143,7 @@ struct ArchiverSession {
 }
 
 impl ArchiverDriver<'_> {
+    /// Runs one archiver after another, each from a fresh listing of the archive, until a signal arrives.
     async fn run(mut self) -> Result<(), CliError> {
         let mut carried = ArchiverCarryOver::default();
         let mut metrics_addr = self.args.metrics_addr;
@@ -170,16 +172,15 @@ impl ArchiverDriver<'_> {
             let archiver =
                 TimelineArchiver::new(self.now(), start, self.args.retention.flatten(), spool);
             let number = timeline.number;
-            let (watch, event, source, jobs, download, backup) = Default::default();
             let mut session = ArchiverSession {
                 archiver,
                 timeline,
-                watch,
-                event,
-                source,
-                jobs,
-                download,
-                backup,
+                watch: JoinSet::new(),
+                event: None,
+                source: None,
+                jobs: JoinSet::new(),
+                download: JoinSet::new(),
+                backup: None,
             };
             self.update_metrics(&session);
 
@@ -192,7 +193,9 @@ impl ArchiverDriver<'_> {
                 served.expect("listening does not panic").map_err(failed)?;
             }
 
-            corruption.inspect(|error| warning!("{error}; beginning timeline {number}"));
+            if let Some(error) = corruption {
+                warning!("{error}; beginning timeline {number}");
+            }
             let Some((end, carry_over)) = self.drive(&mut session).await? else { break };
             carried = carry_over;
             if let ArchiverEndReason::LeaveTimeline(why) = end {
@@ -211,7 +214,9 @@ impl ArchiverDriver<'_> {
         self.metrics.timeline.set(timeline.number.into());
         self.metrics.revision.set(status.stored_revision.cast_signed());
         self.metrics.spool_bytes.set(archiver.spool().len_bytes().cast_signed());
-        status.lag_from_ms.into_iter().for_each(|from_ms| self.metrics.lag_from_ms.set(from_ms));
+        if let Some(from_ms) = status.lag_from_ms {
+            self.metrics.lag_from_ms.set(from_ms);
+        }
     }
 
     /// Runs an archiver until it ends. Returns `None` after a signal.
@@ -221,7 +226,9 @@ impl ArchiverDriver<'_> {
     ) -> Result<Option<(ArchiverEndReason, ArchiverCarryOver)>, CliError> {
         let mut is_current = false;
         loop {
-            self.stop.into_iter().for_each(|stop| session.archiver.store_probe_after(stop.0));
+            if let Some((signal_ms, _)) = self.stop {
+                session.archiver.store_probe_after(signal_ms);
+            }
             while let Some(action) = session.archiver.poll(self.now()) {
                 if let Some(end) = self.execute(session, action) {
                     return Ok(Some(end));
@@ -273,6 +280,7 @@ impl ArchiverDriver<'_> {
         }
     }
 
+    /// Starts or performs an action of the archiver. Returns the reason and the state for its successor if the action ends it.
     fn execute(
         &self,
         session: &mut ArchiverSession,
@@ -288,7 +296,9 @@ impl ArchiverDriver<'_> {
                 session.watch.spawn(source::run_watch(self.client.clone(), from, bucket, sender));
             }
             ArchiverAction::Unwatch => {
-                (session.watch, session.event, session.source) = Default::default()
+                session.watch = JoinSet::new();
+                session.event = None;
+                session.source = None;
             }
             ArchiverAction::Download => {
                 let source = session.source.clone().expect("a download needs an open watch");
@@ -325,9 +335,9 @@ impl ArchiverDriver<'_> {
                 session.archiver.on_watch_opened(self.now(), source);
             }
             ArchiverEvent::Received(all, leases) => {
-                all.into_iter().for_each(|arrival| {
-                    session.archiver.on_revision(arrival.time, arrival.revision, &leases)
-                });
+                for arrival in all {
+                    session.archiver.on_revision(arrival.time, arrival.revision, &leases);
+                }
             }
             ArchiverEvent::Probed { sent, received, revision } => {
                 self.succeeded(ArchiverTask::Watch);
@@ -356,17 +366,20 @@ impl ArchiverDriver<'_> {
         session: &mut ArchiverSession,
         result: Result<DownloadedBackup, CliError>,
     ) -> Result<(), CliError> {
-        session.archiver.on_download(self.now(), result.as_ref().ok().map(|download| download.0));
+        session.archiver.on_download(self.now(), result.as_ref().ok().map(|(base, ..)| *base));
         match result {
             Ok((_, file, oversized)) => {
                 session.backup = Some(Arc::new(file));
-                oversized.iter().for_each(|key| self.warn_oversized(key));
+                if let Some(key) = &oversized {
+                    self.warn_oversized(key);
+                }
                 Ok(())
             }
             Err(error) => self.source_failed(ArchiverTask::Base, error),
         }
     }
 
+    /// Reports the outcome of a job in the bucket, and passes its result to the archiver.
     fn handle_job_result(
         &mut self,
         session: &mut ArchiverSession,
@@ -405,8 +418,9 @@ impl ArchiverDriver<'_> {
         Ok(())
     }
 
+    /// Reports what a pruning has deleted, and warns once about each timeline without a retention. `own` is the timeline that this archiver writes.
     fn report_pruned(&mut self, all: &[PruneOutcome], own: u32) {
-        let flag = |timeline| self.args.retention.flatten().filter(|_| timeline == own);
+        let flag = |timeline| if timeline == own { self.args.retention.flatten() } else { None };
         let lacking =
             all.iter().filter(|result| result.retention_ms.or(flag(result.timeline)).is_none());
         self.metrics.without_retention.set(lacking.clone().count() as i64);
@@ -418,7 +432,7 @@ impl ArchiverDriver<'_> {
         }
     }
 
-    /// Warns once about each expired timeline, which only the operator can delete.
+    /// Warns once about each timeline that ended more than a retention ago, which only the operator can delete.
     fn report_expired(&self, all: &[PruneOutcome], own: u32) {
         // Skip this archiver's own timeline, which looks ended until the archiver has continued it.
         let others = all.iter().filter(|pruned| pruned.timeline != own);
@@ -452,6 +466,7 @@ impl ArchiverDriver<'_> {
         Ok(())
     }
 
+    /// Reports a failed request to the bucket, which is then retried. An object of a later release ends the command instead.
     fn bucket_failed(&mut self, task: ArchiverTask, error: &ArchiveError) -> Result<(), CliError> {
         if matches!(error, ArchiveError::Newer(..)) {
             return Err(self.archive.failed(error));

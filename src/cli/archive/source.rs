@@ -1,5 +1,6 @@
-//! Reads the source cluster for an archiver: one watch, the probes of the cluster's revision, and
-//! backups, all on the same connection.
+//! Reads the *source*, the cluster that an archiver copies: one watch, probes, and backups, all on the same connection.
+//!
+//! A *probe* is a linearizable read of the cluster's revision. The *auth fingerprint* is a number that changes with the users, roles and quotas. The watch does not report those, so a change requires a new *base backup*, which is a full backup in the archive.
 //!
 //! ```text
 //!   watch ──> queue ──> look up the lease TTLs, in batches ──┐
@@ -32,8 +33,7 @@ use crate::cli::file::{PacedFile, in_temporary_directory};
 /// The interval between two probes (reads of the source's revision). Probes measure the lag, and
 /// detect a member that is cut off from its cluster.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// The time for which a failed probe or lease lookup is retried. An election must not end the
-/// watch, because each new watch of etcd requires a new base backup.
+/// The time for which a failed read of the revision or of a lease is retried. An election must not end the watch, because each new watch of etcd requires a new full backup.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a watch could not be opened. It limits the load from a wrong password, which a
 /// member must hash at each attempt.
@@ -41,9 +41,10 @@ const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The interval between two checks for changed users and quotas. It is long because each check adds
 /// an entry to etcd's Raft log.
 const AUTH_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The limits of the cache of lease TTLs: the number of leases, and the age in milliseconds.
-/// Entries must expire because a lease id can be granted again with another TTL.
-const TTL_CACHE_LIMITS: (usize, u64) = (1 << 16, 60_000);
+/// The number of leases above which the cache of their TTLs is cleared.
+const TTL_CACHE_MAX_LEASES: usize = 1 << 16;
+/// The age at which the cache of lease TTLs is cleared. Entries must expire because a lease id can be granted again with another TTL.
+const TTL_CACHE_MAX_AGE_MS: u64 = 60_000;
 /// The maximum number of concurrent lease lookups.
 const MAX_LEASE_CALLS: usize = 128;
 /// The memory limit for revisions that the archiver has not taken yet. A larger revision is
@@ -126,6 +127,7 @@ pub(super) async fn run_watch(
     let _ = events.send(ArchiverEvent::SourceWatchEnd(end)).await;
 }
 
+/// Splits the watch's responses into revisions, and queues them within the memory limit, until the watch ends.
 async fn read_events(
     mut feed: Feed,
     clock: &dyn ArchiveBucket,
@@ -137,8 +139,7 @@ async fn read_events(
         Arc::clone(&memory).acquire_many_owned(permits).await.expect("it is never closed")
     };
     loop {
-        // Wait until a queued revision that takes the whole budget is consumed. It shares the
-        // buffer of its response, which cannot be reused for the next response until then.
+        // A very large revision takes the whole memory budget, and still refers to the buffer of its response. Wait until the archiver has taken it, so that the next response can reuse that buffer.
         drop(reserve(0).await);
         let mut response = EncodedEvents(feed.next_encoded().await.map_err(|end| match end {
             WatchError::Compacted { .. } => SourceWatchEnd::Compacted,
@@ -176,7 +177,7 @@ async fn add_leases(
     let mut cache_since_ms = 0;
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
-        if ttl_cache.len() > TTL_CACHE_LIMITS.0 || mono_ms() > cache_since_ms + TTL_CACHE_LIMITS.1 {
+        if ttl_cache.len() > TTL_CACHE_MAX_LEASES || mono_ms() > cache_since_ms + TTL_CACHE_MAX_AGE_MS {
             ttl_cache = BTreeMap::new();
             cache_since_ms = mono_ms();
         }
@@ -239,6 +240,7 @@ async fn pause_for_retry(began: Instant, error: Error) -> Result<(), Error> {
     Ok(())
 }
 
+/// Reads the cluster's revision at regular intervals, and sends each result with the times around the read. Returns only after a lasting failure.
 async fn probe(
     source: &FeedSource,
     clock: &dyn ArchiveBucket,
@@ -257,8 +259,7 @@ async fn probe(
     }
 }
 
-/// Polls the fingerprint of the users and quotas. Failures are ignored: the probes detect a lost
-/// member, and the next base backup detects a missing permission.
+/// Polls the fingerprint of the users and quotas. Failures are ignored: the regular reads of the revision detect a lost member, and the next backup detects a missing permission.
 async fn poll_auth_fingerprint(source: &FeedSource, events: &Sender<ArchiverEvent>) -> ! {
     loop {
         if let Ok(auth_fingerprint) = auth_fingerprint(source).await {

@@ -1,5 +1,4 @@
-//! Buffers segments in a temporary file while the bucket is slow or down. The file has no name, so
-//! a killed process leaves nothing behind.
+//! Buffers *segments*, the encoded pieces of an archive's log, in a temporary file while the bucket is slow or down. The file has no name, so a killed process leaves nothing behind.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -23,6 +22,7 @@ pub(super) struct FileSpool {
     file: File,
     ranges: VecDeque<Range<u64>>,
     max_bytes: u64,
+    /// True if a failed push was reported since the queue was last empty.
     is_reported: bool,
 }
 

@@ -1,16 +1,17 @@
-//! Tracks an archiver's next base backup through its stages.
+//! Tracks an archiver's next *base backup* through its stages. That is a full backup, which the archiver downloads from the source cluster and uploads to the bucket. A restore replays the archive's log on top of it.
 //!
 //! ```text
 //!   Idle ─> Downloading ─> Downloaded ─> Uploading ─> Uploaded ─> Checking ─> Idle
 //! ```
 //!
-//! After a failure, the backup returns to `Idle` or `Downloaded`, and waits for a backoff.
+//! A *check* is a listing of the archive, as a restore would make it. It confirms that the log continues the uploaded backup. After a failure, the backup returns to `Idle` or `Downloaded`, and waits for a backoff.
 
 use crate::backup::archive::clock::ClockReading;
 use crate::backup::archive::layout::{ArchiveError, BaseBackup};
 
-/// The minimum and maximum backoff after a failed base backup. It doubles with each failure.
-const BASE_PAUSES_MS: (u64, u64) = (1000, 60_000);
+/// The backoff after the first failure of a base backup. It doubles with each further failure.
+const MIN_BACKOFF_MS: u64 = 1000;
+const MAX_BACKOFF_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum BaseBackupStage {
@@ -19,9 +20,9 @@ pub(super) enum BaseBackupStage {
     Downloading,
     Downloaded(BaseBackup),
     Uploading(BaseBackup),
-    /// The backup is in the bucket, but is only relied on once the next check has found it in a
-    /// listing.
+    /// The backup is in the bucket. The archiver relies on it only once a later listing of the archive has found it.
     Uploaded,
+    /// The listing that should find the uploaded backup is running.
     Checking,
 }
 
@@ -29,14 +30,12 @@ pub(super) enum BaseBackupStage {
 #[derive(Default)]
 pub(super) struct PendingBaseBackup {
     pub(super) stage: BaseBackupStage,
+    /// The monotonic time before which the backup must not move to its next stage.
     pub(super) due_ms: u64,
-    pause_ms: u64,
-    /// The lineage (see `SegmentBuilder::lineage`) of the watch that was open when the download
-    /// began. The backup is discarded if the log continues with another lineage, which may be
-    /// another history.
+    backoff_ms: u64,
+    /// The lineage of the watch that was open when the download began. A lineage is the number of a series of watches that are known to follow one history. The backup is discarded if the log continues with another lineage.
     pub(super) lineage: u64,
-    /// The last revision that this watch delivered, or `u64::MAX` while it is open. A backup with a
-    /// later revision is discarded, because the next watch may follow another history.
+    /// The last revision that was delivered by the watch that was open when the download began, or `u64::MAX` while that watch is still open. A backup with a later revision is discarded, because the next watch may follow another history.
     pub(super) watched_until: u64,
     /// True if the backup is to replace the objects on a full volume, all of which have expired.
     pub(super) replaces_expired: bool,
@@ -45,12 +44,12 @@ pub(super) struct PendingBaseBackup {
 impl PendingBaseBackup {
     /// Returns to `stage` after a failure, and delays the next step by the backoff.
     pub(super) fn retry(&mut self, now: ClockReading, stage: BaseBackupStage) {
-        self.pause_ms = (self.pause_ms * 2).clamp(BASE_PAUSES_MS.0, BASE_PAUSES_MS.1);
+        self.backoff_ms = (self.backoff_ms * 2).clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
         self.stage = stage;
-        self.due_ms = now.mono_ms + self.pause_ms;
+        self.due_ms = now.mono_ms + self.backoff_ms;
     }
 
-    /// Notes the start of a download from the member that serves the watch of `lineage`.
+    /// Notes the start of a download from the member that serves the open watch. `lineage` identifies the history that this watch follows.
     pub(super) fn begin_download(&mut self, lineage: u64, replaces_expired: bool) {
         self.stage = BaseBackupStage::Downloading;
         self.replaces_expired = replaces_expired;
@@ -69,8 +68,7 @@ impl PendingBaseBackup {
         }
     }
 
-    /// Completes an uploaded backup if the check has listed a current one, and otherwise starts
-    /// over.
+    /// Handles a listing of the archive. `current_base` is the newest base backup in it, if an unbroken log leads from that backup to the last segment. An uploaded backup is complete if there is one, and is otherwise downloaded again.
     pub(super) fn on_check(&mut self, now: ClockReading, current_base: Option<BaseBackup>) {
         match (self.stage, current_base) {
             (BaseBackupStage::Checking, Some(_)) => *self = PendingBaseBackup::default(),

@@ -1,21 +1,31 @@
-//! The state machine of an archiver, which copies a cluster's changes and base backups to one
-//! timeline.
+//! The state machine of an archiver, which copies the changes of a cluster, the *source*, to a bucket or a directory.
 //!
 //! ```text
 //!   watch, probes ──> builder ──> appender ──> log ──┐
 //!   snapshot, on the watch's connection ─────> base ─┴─> check, as a reader ──> lag
 //! ```
 //!
-//! The driver calls [`TimelineArchiver::poll`] after each input and several times a second, and
-//! reports the result of each action. After [`ArchiverAction::End`] it drops all work, and begins
-//! with a new [`ArchiverStart`].
+//! | term | meaning |
+//! |---|---|
+//! | timeline | The archived history of one cluster. An archiver writes one timeline, and leaves it if the source turns out to have another history. |
+//! | base backup | A full backup of the source. A restore replays the log on top of it. |
+//! | segment | An object of the log, with consecutive revisions. The *tip* is the last segment. |
+//! | stored | Written to the bucket. Segments that have to wait are queued in the *spool*, on the local disk. |
+//! | probe | A linearizable read of the source's revision. Once that revision is stored, so is every write that was acknowledged before the probe was sent. The *lag* is the time since the newest such probe. |
+//! | hole | Revisions that the source compacted before they were archived. |
+//! | lineage | A number for consecutive watches of this archiver that are known to follow one history. It rises if the source may have been replaced between two watches. |
+//! | reconnect point | The place in the log at which a new lineage begins. |
+//! | epoch | The number of a part of the log between reconnect points or holes. Each base backup belongs to one. |
+//! | uptime clock | A clock that advances only while an archiver runs, so that a wrong date expires nothing. |
+//! | format 1 | The older format of archives. It has no probes, epochs or uptime clock. |
+//!
+//! The state machine does no I/O. Its *driver* calls [`TimelineArchiver::poll`] after each input and several times a second, executes the returned actions, and reports their results. After [`ArchiverAction::End`] the driver drops all work, and begins with a new [`ArchiverStart`].
 //!
 //! A base backup is due after a day or half the retention, whichever is shorter, and after a hole,
 //! a reconnect point or a change of users. It is also due once the log since the last base backup
 //! is larger than both that backup and 16 MiB, which bounds the replay of a restore.
 //!
-//! Every 30 s the archiver lists the archive as a reader would. If an object is missing that a
-//! restore of the latest state needs, the reported lag rises until a new base backup is stored.
+//! Every 30 s the archiver runs a *check*: it lists the archive as a reader would. If an object is missing that a restore of the latest state needs, the reported lag rises until a new base backup is stored.
 //!
 //! A base backup is stored only once the log has reached its revision. Otherwise, if the source
 //! were restored in between, the log could continue with another history up to that backup. The
@@ -44,18 +54,18 @@ use super::layout::{AppendOutcome, ArchiveError, BaseBackup};
 use super::merge::FAN_IN;
 use super::prune::{PruneInitiator, PruneOptions};
 use super::segment::{ArchivePosition, ArchiveSegmentHeader};
-use super::segment_builder::{DivergenceReason, SegmentBuilder, SourceStatus};
+use super::segment_builder::{DivergenceReason, RevisionOrder, SegmentBuilder, SourceStatus};
 use super::start::{ArchiverCarryOver, ArchiverEndReason, ArchiverStart};
 use base_backup::{BaseBackupStage, PendingBaseBackup};
 pub use output::{ArchiverAction, ArchiverNotice, ArchiverStatus};
 use timer::JobTimer;
 
+/// The pause between the end of a watch and the start of the next.
 const WATCH_PAUSE_MS: u64 = 100;
 const MAX_BASE_INTERVAL_MS: u64 = 24 * 3600 * 1000;
 const MAX_PRUNE_INTERVAL_MS: u64 = 3600 * 1000;
 const CHECK_INTERVAL_MS: u64 = 30_000;
-/// The interval between merges. It also applies to pruning, if the last attempt failed or the
-/// volume is still full.
+/// The interval between merges of small log objects. It also applies to pruning, if the last attempt failed or the volume is still full.
 const MAINTENANCE_INTERVAL_MS: u64 = 60_000;
 const RETRY_PAUSE_MS: u64 = 1000;
 /// The minimum size of the log since the last base backup at which that size makes a new base
@@ -74,6 +84,7 @@ enum ArchiverWatchState {
 pub struct TimelineArchiver<S> {
     timeline: u32,
     carried: ArchiverCarryOver,
+    /// The value of `--retention`, if it is set.
     retention_flag_ms: Option<u64>,
     /// The retention that a new timeline gets if `--retention` is not set.
     inherited_retention_ms: Option<u64>,
@@ -86,22 +97,18 @@ pub struct TimelineArchiver<S> {
     builder: SegmentBuilder,
     spool: S,
     appender: SegmentAppender,
-    /// True if the last store failed for lack of space.
+    /// True if the last append to the log failed because the bucket or volume is full.
     is_full: bool,
-    /// True once the source is confirmed to continue this timeline. Only then does `--retention`
-    /// apply to the timeline.
+    /// True once the source is confirmed to continue the history in this timeline. Only then does `--retention` apply to the timeline, which might otherwise belong to another cluster.
     owns_timeline: bool,
     status: ArchiverStatus,
 
     next_base: PendingBaseBackup,
-    /// The source's latest value of [`BaseBackup::auth_fingerprint`]. A change makes a base backup
-    /// due.
+    /// The source's latest value of [`BaseBackup::auth_fingerprint`]. A change means that users, roles or quotas have changed. The log does not record those, so a base backup is due.
     auth_fingerprint: Option<u64>,
-    /// The result of the last successful check. Its `log_bytes` also counts the segments that were
-    /// stored since.
+    /// The result of the last successful check (a listing of the archive). Its `log_bytes` also counts the segments that were stored since.
     last_check: TimelineCheck,
-    /// True if `checked` may be outdated. The reported lag then keeps growing until the next check
-    /// succeeds.
+    /// True if `last_check` may be outdated. The reported lag then keeps growing until the next check succeeds.
     awaits_check: bool,
     /// The end of the log when the running check began. If the check finds an earlier end, segments
     /// were lost.
@@ -109,6 +116,7 @@ pub struct TimelineArchiver<S> {
     check: JobTimer,
     prune: JobTimer,
     merge: JobTimer,
+    /// The position in the log from which the next merge lists objects.
     merge_from: ArchivePosition,
 }
 
@@ -129,14 +137,16 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             inherited_retention_ms,
             ..
         } = start;
-        uptime_ms.into_iter().for_each(|stored_ms| carried.uptime.advance_to(now, stored_ms));
-        let end = checked.tip.map(|tip| (timeline.number, tip.extent.last_revision()));
+        if let Some(stored_ms) = uptime_ms {
+            carried.uptime.advance_to(now, stored_ms);
+        }
+        let log_end = checked.tip.map(|tip| (timeline.number, tip.extent.last_revision()));
 
         let mut archiver = TimelineArchiver {
             timeline: timeline.number,
             builder: SegmentBuilder::starting_after(
                 checked.tip,
-                carried.compacted == end,
+                carried.compacted == log_end,
                 needs_match,
             ),
             carried,
@@ -173,21 +183,16 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         ArchiverStatus { stored_revision, is_flushed, ..self.status }
     }
 
-    /// Returns the spool.
+    /// Returns the local queue of the segments that are waiting for the bucket.
     pub fn spool(&self) -> &S {
         &self.spool
     }
 
-    /// Makes the archiver store a probe that is sent at or after `mono_ms`, which shows that all
-    /// earlier writes are archived. During a shutdown, the driver calls this before each poll.
+    /// Makes the archiver store a probe (a read of the source's revision) that is sent at or after `mono_ms`, which shows that all earlier writes are archived. During a shutdown, the driver calls this before each poll.
     pub fn store_probe_after(&mut self, mono_ms: u64) {
-        let held_ms = self
-            .builder
-            .unconfirmed_probes
-            .back()
-            .map(|claim| claim.1)
-            .max(self.status.complete_until_ms);
-        if held_ms < Some(mono_ms) {
+        let unconfirmed_ms = self.builder.unconfirmed_probes.back().map(|probe| probe.sent_ms);
+        let newest_probe_ms = unconfirmed_ms.max(self.status.complete_until_ms);
+        if newest_probe_ms < Some(mono_ms) {
             self.builder.probe_due_ms = self.builder.probe_due_ms.min(mono_ms);
         }
     }
@@ -209,11 +214,12 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     ) {
         if self.watch == ArchiverWatchState::Open {
             match self.builder.on_revision(arrival, revision, leases) {
-                // The watch skipped revisions, which is handled like a compaction.
-                Ok(false) => {
+                Ok(RevisionOrder::InOrder) => {}
+                // The skipped revisions are as unavailable as compacted ones.
+                Ok(RevisionOrder::AfterGap) => {
                     self.end_when_stored(ArchiverEndReason::Compacted(self.builder.last_revision))
                 }
-                received => self.leave_on_divergence(received.map(drop)),
+                Err(divergence) => self.end_when_stored(leave_timeline(divergence)),
             }
         }
     }
@@ -222,8 +228,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     /// returned it.
     pub fn on_probe(&mut self, sent: ClockReading, received: ClockReading, revision: u64) {
         if self.watch == ArchiverWatchState::Open {
-            // A new watch that is still being compared with the log is not known to continue the
-            // lineage, so its probes must not confirm that lineage.
+            // A lineage numbers the watches that are known to follow one history. A new watch that is still being compared with the log may follow another, so its probes get the next number and confirm nothing about the current lineage.
             let current = self.builder.lineage;
             let lineage = if self.builder.is_comparing() { current + 1 } else { current };
 
@@ -263,7 +268,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
-    /// Handles the result of a job.
+    /// Handles the result of a job that the driver has run in the bucket.
     pub fn on_job_result(&mut self, now: ClockReading, job_result: BucketJobResult) {
         match job_result {
             BucketJobResult::Stored(result) => self.on_store_result(now, result),
@@ -280,7 +285,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
                 self.awaits_check = result.is_err();
                 self.check
                     .end(now, if result.is_ok() { CHECK_INTERVAL_MS } else { RETRY_PAUSE_MS });
-                result.into_iter().for_each(|checked| self.apply_check(now, *checked));
+                if let Ok(checked) = result {
+                    self.apply_check(now, *checked);
+                }
             }
             BucketJobResult::Pruned(result) => {
                 let is_urgent = result.is_err() || self.is_full;
@@ -301,6 +308,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
+    /// Handles the result of appending a segment to the log. Tracks whether the volume is full, and reports a segment that records a hole (a range of missed revisions).
     fn on_store_result(&mut self, now: ClockReading, result: Result<AppendOutcome, ArchiveError>) {
         let is_full = result.as_ref().is_err_and(ArchiveError::is_full);
         let was_full = std::mem::replace(&mut self.is_full, is_full);
@@ -322,8 +330,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let Some(tip) = self.appender.tip.filter(|tip| Some(*tip) != previous) else { return };
         self.carried.uptime.advance_to(now, tip.uptime_ms);
         if tip.extent.is_hole() && previous.is_some() {
-            let hole = ArchiverNotice::Hole(tip.extent.start.revision, tip.extent.last_revision());
-            self.actions.push_back(ArchiverAction::Report(hole));
+            let missed = tip.extent.start.revision..=tip.extent.last_revision();
+            self.actions.push_back(ArchiverAction::Report(ArchiverNotice::Hole(missed)));
         }
     }
 
@@ -339,8 +347,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             self.actions.push_back(ArchiverAction::Report(ArchiverNotice::Lost(loss)));
         }
 
-        // After a loss, and until the lag is first known, measure it from what the listing shows to
-        // be restorable.
+        // Objects were lost, or this archiver has not measured the lag yet. Take the lag from the listing then: it is the age of the newest state that can be restored.
         if is_truncated || checked.current_base.is_none() || self.status.lag_from_ms.is_none() {
             let age_ms = checked
                 .complete_until_ms
@@ -353,8 +360,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         if self.appender.base_epoch > epoch {
             self.appender.lineage_check = LineageCheck::Unproven;
         } else if self.appender.tip.is_some_and(|tip| tip.extent.epoch < epoch) {
-            // Another archiver has begun a later epoch. Force a store, whose conflict makes this
-            // archiver read the new segments.
+            // Another archiver has begun a later epoch of the log. Force an append: it will find its position taken, which makes this archiver read the new segments.
             self.builder.probe_due_ms = 0;
         }
 
@@ -379,6 +385,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         self.actions.pop_front()
     }
 
+    /// Returns `--retention`, or else the retention in the log's last segment, or for a new timeline the inherited one.
     fn retention_ms(&self) -> Option<u64> {
         self.retention_flag_ms
             .or(self.appender.tip.map_or(self.inherited_retention_ms, |tip| tip.retention_ms))
@@ -415,15 +422,14 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
                 .is_none_or(|base| has_expired(base.time_ms, base.uptime_or_wall_ms()))
     }
 
+    /// Starts the append of the next segment, and moves the other waiting segments to the spool. Ends the archiver if it was only waiting for its segments to be stored.
     fn advance_log(&mut self, now: ClockReading) {
-        // Store a probe at least every half retention, even if the source is idle. A timeline
-        // without writes for its whole retention counts as ended, and the operator could delete it.
+        // Store a probe (a read of the source's revision) at least every half retention, even if the source is idle. A timeline without a new segment for its whole retention counts as ended, and the operator could delete it.
         let due_ms =
             self.retention_ms().map_or(u64::MAX, |retention_ms| now.mono_ms + retention_ms / 2);
         self.builder.probe_due_ms = self.builder.probe_due_ms.min(due_ms);
 
-        // In a new archive the uptime clock is not set yet, so the first segment starts it at the
-        // wall clock.
+        // The uptime clock, which advances only while an archiver runs, is not set yet in a new archive. The first segment starts it at the wall clock.
         let uptime_ms = Some(self.carried.uptime.read(now)).filter(|reading_ms| *reading_ms > 0);
         let stamps = (uptime_ms.unwrap_or(now.wall_ms.max(1)), self.retention_ms());
         let stamp =
@@ -451,13 +457,13 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
 
         self.appender.spool(&mut self.builder, &mut self.spool);
-        // The spool is full. Cancel the watch, because unread events would pile up in the source's
-        // memory.
+        // Segments that are still in memory did not fit into the spool. Cancel the watch, because unread events would pile up in the source's memory.
         if !self.builder.closed.is_empty() {
             self.unwatch();
         }
     }
 
+    /// Opens a watch if none is open, the pause after the last one is over, and the spool has space.
     fn advance_watch(&mut self, now: ClockReading) {
         let has_space = self.pending_end.is_none() && self.builder.closed.is_empty();
         if matches!(self.watch, ArchiverWatchState::Closed(due_ms) if has_space && now.mono_ms >= due_ms)
@@ -467,29 +473,27 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
-    /// Advances the time up to which all writes can be restored, by the probes whose segments are
-    /// stored.
+    /// Advances the time up to which all writes can be restored. That is the time at which the newest probe (a read of the source's revision) was sent whose revision is stored.
     fn advance_status(&mut self) {
         let SegmentAppender { stored_count, lineage_check, .. } = self.appender;
         let is_safe = self.current_base().is_some()
             && lineage_check == LineageCheck::Confirmed
             && !self.awaits_check;
-        while let Some((_, sent_ms)) =
-            self.builder.unconfirmed_probes.pop_front_if(|claim| is_safe && claim.0 <= stored_count)
-        {
-            self.status.complete_until_ms = Some(sent_ms);
-            self.status.lag_from_ms = Some(sent_ms.cast_signed());
-            // The archive is up to date, so forget the rejected timelines: if the source changes
-            // again, it may match any of them.
+        let probes = &mut self.builder.unconfirmed_probes;
+        while let Some(probe) = probes.pop_front_if(|probe| is_safe && probe.needed_segments <= stored_count) {
+            self.status.complete_until_ms = Some(probe.sent_ms);
+            self.status.lag_from_ms = Some(probe.sent_ms.cast_signed());
+            // The archive is up to date, so forget the timelines that did not match this source. If the source is replaced again, the new one may match any of them.
             self.carried.rejected_timelines.clear();
         }
     }
 
     /// Starts, uploads or discards the next base backup.
     fn advance_bases(&mut self, now: ClockReading) {
-        let Some(tip) = self.appender.tip.filter(|_| now.mono_ms >= self.next_base.due_ms) else {
+        let Some(tip) = self.appender.tip else { return };
+        if now.mono_ms < self.next_base.due_ms {
             return;
-        };
+        }
 
         let uptime_ms = self.carried.uptime.read(now);
         let is_full_and_expired = self.is_full_and_expired(now);
@@ -497,8 +501,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let is_due = self.current_base().is_none_or(|base| {
             self.last_check.log_bytes >= base.bytes.max(MIN_LOG_BYTES)
                 || self.auth_fingerprint.is_some_and(|users| users != base.auth_fingerprint)
-                // This is always true for a base backup of format 1, whose uptime clock is 0. It
-                // needs replacing, since a check does not read all of its log.
+                // This is always true for a base backup in the older format 1, whose `uptime_ms` is 0. Such a backup needs replacing, because a listing reads only the newest segments of its log, and so can miss a lost one.
                 || uptime_ms >= base.uptime_ms + interval_ms
         });
 
@@ -506,27 +509,33 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let next = &mut self.next_base;
         let is_watching = self.watch == ArchiverWatchState::Open && !self.builder.is_comparing();
         let is_lineage_confirmed = *lineage_check == LineageCheck::Confirmed;
-        let is_ready = is_due
-            && is_lineage_confirmed
+        // A download is useful only if the stored log follows the history of the current watch. If the newest base backup belongs to a later epoch than the last known segment, this archiver must first read that epoch's segments.
+        let is_log_current = is_lineage_confirmed
             && *lineage == self.builder.lineage
-            && !tip.is_format_1();
-        // If the newest base backup belongs to a later epoch, this archiver must first read that
-        // epoch's segments.
-        let is_ready = is_ready && self.appender.base_epoch <= tip.extent.epoch;
+            && !tip.is_format_1()
+            && self.appender.base_epoch <= tip.extent.epoch;
+        let needs_download = is_due && is_log_current || is_full_and_expired;
+        let is_spool_full = !self.builder.closed.is_empty();
+
+        // The log is known to continue a downloaded backup only if both come from the same series of watches, and no hole or reconnect lies between them.
+        let is_same_lineage = *lineage == next.lineage;
+        let continued_revisions = *min_base_revision..=next.watched_until;
 
         match next.stage {
-            BaseBackupStage::Idle if is_watching && (is_ready || is_full_and_expired) => {
+            BaseBackupStage::Idle if is_watching && needs_download => {
                 next.begin_download(self.builder.lineage, is_full_and_expired);
                 self.actions.push_back(ArchiverAction::Download);
             }
             // A download needs an open watch, which the full spool prevents. Restart with an empty
             // spool.
-            BaseBackupStage::Idle if is_full_and_expired && !self.builder.closed.is_empty() => {
+            BaseBackupStage::Idle if is_full_and_expired && is_spool_full => {
                 self.end(ArchiverEndReason::Reopen)
             }
+            // The backup was downloaded to replace expired objects and that is no longer needed, or the reverse. Start over.
             BaseBackupStage::Downloaded(_) if is_full_and_expired != next.replaces_expired => {
                 next.stage = BaseBackupStage::Idle
             }
+            // Replace the expired objects. The backup gets an epoch of its own, because the old log does not lead to it.
             BaseBackupStage::Downloaded(base) if is_full_and_expired => {
                 let base = BaseBackup { epoch: tip.extent.epoch + 1, uptime_ms, ..base };
                 next.stage = BaseBackupStage::Uploading(base);
@@ -540,11 +549,11 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             }
             // The log may not continue this backup's history, so download another.
             BaseBackupStage::Downloaded(base)
-                if *lineage != next.lineage
-                    || !(*min_base_revision..=next.watched_until).contains(&base.revision) =>
+                if !is_same_lineage || !continued_revisions.contains(&base.revision) =>
             {
                 next.retry(now, BaseBackupStage::Idle);
             }
+            // Upload only once the stored log has reached the backup's revision. If the source were restored before that, the log could lead up to the backup with another history.
             BaseBackupStage::Downloaded(base)
                 if is_lineage_confirmed && base.revision <= self.appender.stored_revision =>
             {
@@ -556,16 +565,16 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
+    /// Starts the periodic jobs that are due: the check, pruning and merging. Also takes over the timeline once the source is confirmed to continue it.
     fn advance_timers(&mut self, now: ClockReading) {
         let tip = self.appender.tip;
-        if let Some(tip) = tip.filter(|_| self.builder.has_matched && !self.owns_timeline) {
+        if let Some(tip) = tip && self.builder.has_matched && !self.owns_timeline {
             self.owns_timeline = true;
             self.prune.due_ms = 0;
-            let changed =
-                self.retention_flag_ms.filter(|flag_ms| Some(*flag_ms) != tip.retention_ms);
-            self.actions.extend(changed.map(|flag_ms| {
-                ArchiverAction::Report(ArchiverNotice::Retention(tip.retention_ms, flag_ms))
-            }));
+            if let Some(flag_ms) = self.retention_flag_ms && Some(flag_ms) != tip.retention_ms {
+                let notice = ArchiverNotice::Retention(tip.retention_ms, flag_ms);
+                self.actions.push_back(ArchiverAction::Report(notice));
+            }
         }
 
         if self.check.try_start(now) {
@@ -577,17 +586,11 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
 
         if self.prune.try_start(now) {
-            let own = self.owns_timeline.then_some(self.timeline);
-            let by = PruneInitiator::Archiver {
-                own_timeline: own,
-                uptime_ms: self.carried.uptime.read(now),
-            };
-            let policy = PruneOptions {
-                initiator: by,
-                retention_ms: self.retention_flag_ms,
-                is_dry_run: false,
-            };
-            self.actions.push_back(ArchiverAction::Run(BucketJob::Prune(policy)));
+            let own_timeline = self.owns_timeline.then_some(self.timeline);
+            let uptime_ms = self.carried.uptime.read(now);
+            let initiator = PruneInitiator::Archiver { own_timeline, uptime_ms };
+            let options = PruneOptions { initiator, retention_ms: self.retention_flag_ms, is_dry_run: false };
+            self.actions.push_back(ArchiverAction::Run(BucketJob::Prune(options)));
         }
 
         if self.owns_timeline
@@ -619,6 +622,7 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         self.unwatch();
     }
 
+    /// Ends the archiver at once, and records what its successor must know about the reason.
     fn end(&mut self, end: ArchiverEndReason) {
         let mut carried = self.carried.clone();
         match end {

@@ -1,4 +1,8 @@
 //! The outputs of an archiver: actions for its driver, and notices and a status for its operator.
+//!
+//! An archiver is a state machine that copies the changes of a cluster, the *source*, to a bucket. Its *driver* does the I/O, and reports the results through the `on_*` methods of `TimelineArchiver`. A restore starts from a *base backup*, which is a full backup in the archive, and replays the stored changes.
+
+use std::ops::RangeInclusive;
 
 use crate::backup::archive::job::BucketJob;
 use crate::backup::archive::layout::ArchiveError;
@@ -29,10 +33,9 @@ pub enum ArchiverAction {
 /// An event that is logged for the operator.
 #[derive(Debug)]
 pub enum ArchiverNotice {
-    /// The revisions from the first number to the second, inclusive, could not be archived.
-    Hole(u64, u64),
-    /// `--retention` changes the timeline's stored retention from the first value to the second, in
-    /// milliseconds.
+    /// These revisions could not be archived, because the source had already compacted them.
+    Hole(RangeInclusive<u64>),
+    /// `--retention` changes the retention that the archive stores for this cluster. The fields are the stored retention, if there is one, and the new retention, in milliseconds.
     Retention(Option<u64>, u64),
     /// An object is missing or corrupt, so the latest state cannot be restored until a new base
     /// backup is stored.
@@ -48,8 +51,7 @@ pub struct ArchiverStatus {
     pub stored_revision: u64,
     /// True if all revisions that were received are stored in the bucket.
     pub is_flushed: bool,
-    /// Every write that the source acknowledged before this time can be restored. `None` until one
-    /// of this archiver's own probes has confirmed such a time.
+    /// Every write that the source acknowledged before this time can be restored. `None` until this archiver has read the source's revision, and has seen that revision stored.
     pub complete_until_ms: Option<u64>,
     /// The time from which the archive's lag is measured, if known. It is negative if it precedes
     /// the start of the monotonic clock.

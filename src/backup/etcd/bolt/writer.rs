@@ -48,13 +48,12 @@ impl BoltWriter {
     /// pages.
     #[must_use]
     pub(crate) fn new(len_bytes: Option<u64>) -> BoltWriter {
-        let (leaf, root) = Default::default();
         BoltWriter {
             out: len_bytes.map(|len| first_pages(len / PAGE_BYTES as u64)),
             page_count: FIRST_PAGES,
-            leaf,
+            leaf: NodeBuilder::default(),
             leaves: Vec::new(),
-            root,
+            root: NodeBuilder::default(),
         }
     }
 
@@ -94,6 +93,7 @@ impl BoltWriter {
 
         self.root.add_element(name.as_bytes(), HEADER_BYTES, BUCKET.into());
         self.root.data.put_slice(name.as_bytes());
+        // The value is a bucket header: the page of the bucket's root, and a sequence of 0.
         self.root.data.put_u128_le(level[0].1.into());
     }
 
@@ -143,7 +143,9 @@ impl BoltWriter {
                 LEAF => [extra as u32, offset as u32, key_bytes as u32, value_bytes as u32],
                 _ => [offset as u32, key_bytes as u32, extra as u32, (extra >> 32) as u32],
             };
-            fields.into_iter().for_each(|field| out.put_u32_le(field));
+            for field in fields {
+                out.put_u32_le(field);
+            }
             offset = offset + key_bytes + value_bytes - HEADER_BYTES;
         }
 
@@ -172,10 +174,14 @@ fn first_pages(pages: u64) -> Vec<u8> {
     let mut out = Vec::new();
     for page in 0..2 {
         put_header(&mut out, page, META, 0, 1);
-        [MAGIC, VERSION, PAGE_BYTES as u32, 0].into_iter().for_each(|field| out.put_u32_le(field));
-        [pages - 1, 0, FIRST_PAGES - 1, pages, page]
-            .into_iter()
-            .for_each(|field| out.put_u64_le(field));
+        // The fields: magic, version, page size, flags.
+        for field in [MAGIC, VERSION, PAGE_BYTES as u32, 0] {
+            out.put_u32_le(field);
+        }
+        // The fields: root page, sequence, page of the free list, page count, transaction id.
+        for field in [pages - 1, 0, FIRST_PAGES - 1, pages, page] {
+            out.put_u64_le(field);
+        }
         out.put_u64_le(fnv1a(&out[out.len() - META_BYTES..]));
         out.resize(out.len().next_multiple_of(PAGE_BYTES), 0);
     }
