@@ -15,7 +15,9 @@
 //!            <───────────── End                exactly once; the slot is free again
 //! ```
 //!
-//! Both sides refer to a call by a small id. The service keeps the call's state in a slab.
+//! A *call* is one request with its responses, or one stream. The transport has the client's connection, on any executor (thread). The service runs on the first executor, and executes the calls. Both sides refer to a call by a small id, whose *slot* is the index of the call's state in a slab.
+//!
+//! `Credit` is flow control: it tells the service that the client has taken the previous response. A *handler* is the function that implements a method. It may wait for a *budget*, which is a limited resource that clients share, or for a *time slice*, which is its turn for a bounded amount of work.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -53,10 +55,9 @@ pub struct CallHead {
     /// Fails the call if the member has had no leader for some time. This is etcd's `hasleader`
     /// option.
     pub requires_leader: bool,
-    /// The transport cannot [share](super::EncodeResponse::put_sharing) values with the store, and
-    /// sends each message of a stream whole.
+    /// True if the transport copies values instead of [sharing](super::EncodeResponse::put_sharing) them with the store, and sends each message of a stream whole. That is the case for JSON.
     pub copies_values: bool,
-    /// True if the call arrived in a pipeline, which rejects large responses.
+    /// True if the call arrived in a pipeline (a stream that carries many unary calls), which rejects large responses.
     pub is_pipelined: bool,
     /// The latest format of mökv backups that the client can read. With `None`, a backup is sent in
     /// etcd's format.
@@ -175,7 +176,7 @@ pub(super) struct ServiceCall {
     pub(super) stream: Option<Box<dyn CallStream<Request, Response>>>,
     pub(super) state: CallState,
     pub(super) wait: CallWait,
-    /// The ticket of the call's write, while that write waits for admission or for its commit.
+    /// The entry of the call's write in the queue of writes, while that write waits for the replica's capacity or for its commit.
     pub(super) ticket: Option<WriteTicket>,
     /// The time at which the current wait times out, if it has a timeout.
     pub(super) timer_ms: Option<u64>,
@@ -248,8 +249,7 @@ impl ServiceCall {
         }
     }
 
-    /// Creates a call for another request of the same caller, as if it had waited together with
-    /// this call. It copies the current wait and the measured times.
+    /// Creates a call for another request of the same caller, as if it had waited together with this call. It copies the current wait and the measured times. This is used when requests that were handled as one batch need separate calls.
     pub(super) fn new_sibling(
         &self,
         envelope: Arc<CallEnvelope>,
@@ -285,7 +285,7 @@ pub(super) enum CallWait {
     Commit,
     /// Waits until another thread has run the call's authentication job.
     Job,
-    /// Waits until a budget grants the call's claim.
+    /// Waits until a budget grants the amount that the call has requested.
     Budget,
     /// Waits in the run queue for a time slice.
     TimeSlice,
@@ -294,9 +294,9 @@ pub(super) enum CallWait {
     /// Waits until the client sends a message, one of the call's watchers is woken, or the timer
     /// expires.
     Idle,
-    /// The watch stream is offloaded: the worker that has its connection sends its events.
+    /// The watch stream is offloaded: the executor that has its connection sends its events, and the service does not run it.
     Offloaded,
-    /// Waits until the worker returns an offloaded watch stream that the service has recalled.
+    /// Waits until another executor returns a watch stream that the service has handed to it, and has asked to get back.
     Recall,
     /// Waits until the client takes a response that is not the last one.
     Credit,

@@ -1,9 +1,8 @@
-//! Defines the id by which the transports and the service refer to a call.
+//! Defines the id by which the transports (gRPC and HTTP) and the service, which executes the calls, refer to a call. An *executor* is one of the server's threads.
 
 use std::ops::RangeInclusive;
 
-/// The executor that runs the service. It has the whole store, so it keeps no shard with a copy of
-/// the keys.
+/// The executor (thread) that runs the service. It has the whole store, whereas each other executor keeps a copy of a part of the keys.
 pub const SERVICE_EXECUTOR: usize = 0;
 
 /// Identifies a call. The executor of the call's connection chooses the slot. After the call has

@@ -1,5 +1,6 @@
-//! Tracks the claims that this process's `Lock` and `Campaign` calls have on keys in a lock's queue
-//! (`store/lease/lock_claims.rs`).
+//! Tracks the claims that this process's `Lock` and `Campaign` calls have on keys in a lock's queue (`store/lease/lock_claims.rs`).
+//!
+//! A call that waits for a lock has a key in that lock's queue. Its *claim* is an id that the store keeps with the key, and that says that this call needs the key. A *withdrawal* is the write that takes the claim back, so that the key can be deleted.
 //!
 //! A call that ends without the lock must withdraw its claim, or its key would block the queue. The
 //! withdrawal outlives the call, and is retried after any failure until it is applied. The same
@@ -13,14 +14,13 @@ use crate::types::{Command, UserId};
 
 use super::call_id::CallId;
 
-/// New `Lock` and `Campaign` calls are rejected while this many withdrawals wait to be applied.
+/// New `Lock` and `Campaign` calls are rejected while this many withdrawals (writes that take an ended call out of a lock's queue) wait to be applied.
 const MAX_WITHDRAWALS: usize = 1 << 16;
 /// The interval at which failed withdrawals are repeated.
 const RETRY_MS: u64 = 20;
 /// The most withdrawals that are repeated at once.
 const MAX_RETRIES: usize = 1 << 10;
-/// The `executor` in the pseudo call id under which a withdrawal is proposed. No real call has this
-/// executor.
+/// The replica reports each result under a call id, but the write that cleans up after an ended call has no call. It gets a pseudo id with this `executor`, which no real call has.
 const NO_EXECUTOR: u16 = u16::MAX;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(super) struct ClaimTracker {
     own_ids: Option<RangeInclusive<u64>>,
     /// The claim ids of the calls that are still open.
     open_ids: BTreeSet<u64>,
-    /// The withdrawals that are not applied, by their reply handles.
+    /// The withdrawals that are not applied yet, by the pseudo call id under which the replica reports their results.
     withdrawals: BTreeMap<CallId, Command>,
     /// The withdrawals that have failed and wait for a retry, oldest first.
     failed: VecDeque<CallId>,
@@ -48,14 +48,13 @@ impl ClaimTracker {
         Some(id)
     }
 
-    /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the
-    /// lock. That is the case if the call has ended without a pending withdrawal.
+    /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the lock. A call that ends without the lock withdraws its claim. So a claim was granted if its call has ended and no withdrawal is pending.
     pub(super) fn oldest_granted(&self, ids: &[u64]) -> Option<u64> {
         let own_ids = self.own_ids.as_ref()?;
         let id = *ids.get(ids.partition_point(|id| id < own_ids.start()))?;
-        let may_end =
+        let may_be_withdrawn =
             self.open_ids.contains(&id) || self.withdrawals.contains_key(&reply_handle(id));
-        (own_ids.contains(&id) && !may_end).then_some(id)
+        (own_ids.contains(&id) && !may_be_withdrawn).then_some(id)
     }
 
     /// Records the end of the call with claim `id`, and proposes its withdrawal if it has one.

@@ -1,4 +1,4 @@
-//! Defines the interface between a handler and the service.
+//! Defines the interface between a handler, which implements one method, and the service, which runs the calls.
 //!
 //! A handler is a function from its request to its response. To wait, it returns a [`Suspend`] with
 //! `?`. When the wait is over, the service runs the handler again from the start, and the same step
@@ -13,6 +13,8 @@
 //!
 //! So a handler needs no state besides its request, and must have no side effect before its last
 //! wait. A call that needs state returns a [`CallStream`].
+//!
+//! All calls share one executor (thread), so long work is divided into *time slices*, between which other calls run. A *budget* is a limited resource that clients share, such as memory for responses, and a *permit* is the amount of it that a call holds.
 //!
 //! As a result, a read or put of one key through etcd's API allocates nothing in the service. A
 //! write that was dropped from the log is retried by simply running its handler again.
@@ -69,15 +71,14 @@ pub(super) enum Suspend {
     /// Waits until the client sends a message, one of the call's watchers is woken, or the optional
     /// deadline passes. The call releases all its budgets meanwhile.
     WaitForEvent(Option<u64>),
-    /// Hands a watch stream to the worker that has its connection. That worker sends the events, at
-    /// most until the given time.
+    /// Hands a watch stream to the worker (another executor) that has its connection. That worker sends the events, at most until the given time in milliseconds.
     OffloadToWorker(OffloadedWatchers, u64),
 }
 
 /// The write that a handler asks the service to commit.
 pub(super) enum CallWrite {
     Command(Command),
-    /// The transaction that is already encoded in the call's envelope, to be executed as this user.
+    /// The transaction that the transport has already encoded in the call's `CallEnvelope`, to be executed as this user.
     EncodedTxn(UserId),
 }
 
@@ -178,7 +179,9 @@ pub(super) struct SharedHandlerState {
     pub(super) auth_cache: RefCell<AuthCache>,
     /// The number of failed password checks since the queue for those checks was last empty.
     pub(super) wrong_passwords: Cell<u64>,
+    /// The `Lock` and `Campaign` calls, and the removals of their keys that are still pending.
     pub(super) claims: RefCell<ClaimTracker>,
+    /// The watch streams whose events other executors send.
     pub(super) offloaded: RefCell<OffloadedStreams>,
     pub(super) renewals: RefCell<DeferredRenewals>,
     /// The watches that the running stream has rejected for lack of permission or memory. The
@@ -227,8 +230,7 @@ pub(super) struct CallState {
     /// True if the caller is etcd's Go client, which hides the server's reason when an established
     /// watch is cancelled.
     pub(super) drops_cancel_reasons: bool,
-    /// True if the caller is mökv's own client. It needs old revisions to detect a rolled-back
-    /// cluster, so its watches must not resume below the compacted revision.
+    /// True if the caller is mökv's own client. It reads old revisions to detect that the cluster was rolled back, and learns from a compacted watch how far back it can read. So its watches must end as compacted, and not resume below the compacted revision.
     pub(super) checks_lineage: bool,
     /// True if the caller of `GetServers` may cache the response until one of its connections
     /// breaks.
@@ -309,7 +311,8 @@ impl SharedHandlerState {
     /// Tracks whether this member has a leader. Returns true once per outage, when the leader has
     /// been missing for longer than an election takes.
     pub(super) fn detect_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
-        let has_leader = replica.raft().leadership().1.is_some();
+        let (_, leader) = replica.raft().leadership();
+        let has_leader = leader.is_some();
         if has_leader || self.leader_seen_ms.is_some() && replica.is_electing(now_ms) {
             self.leader_seen_ms = Some(now_ms);
         }
@@ -318,13 +321,12 @@ impl SharedHandlerState {
         self.leader_seen_ms.take_if(|at_ms| now_ms >= *at_ms + limit_ms).is_some()
     }
 
-    /// Continues a shutdown, if one has begun, by transferring leadership. If there is no leader
-    /// when the handover time ends, stops the replica, so that waiting calls fail instead of
-    /// delaying the shutdown.
+    /// Continues a shutdown, if one has begun, by transferring leadership. If no leader is known once the time for an election is over, stops the replica, so that waiting calls fail instead of delaying the shutdown.
     pub(super) fn continue_shutdown(&self, replica: &mut Replica<CallId>, now_ms: u64) {
         let Some(ends_ms) = self.handover_ends_ms(replica) else { return };
         replica.announce_stop();
-        if replica.raft().leadership().1.is_some() {
+        let (_, leader) = replica.raft().leadership();
+        if leader.is_some() {
             // The error is ignored: the transfer is rejected on a follower, and while another
             // transfer is running.
             let _ = replica.transfer_leadership(None, now_ms);
@@ -438,9 +440,7 @@ impl HandlerContext<'_> {
     /// Fails unless the store has at least `format`, because a member of an older release could not
     /// apply a command that needs it.
     ///
-    /// A leader of this release upgrades the store to an [automatic](StoreFormat::AUTOMATIC) format
-    /// by itself, so the call waits for that. Advising the operator to finalize the upgrade would
-    /// needlessly rule out a rollback.
+    /// If `format` is [automatic](StoreFormat::AUTOMATIC), a leader of this release raises the store to it unasked, so the call waits for that. The error for other formats advises the operator to finalize the upgrade. For an automatic format, that would needlessly rule out a return to the older release.
     pub(super) fn require_format(&mut self, format: StoreFormat) -> HandlerResult<()> {
         if self.replica.store().format() >= format {
             return Ok(());
@@ -476,7 +476,8 @@ impl HandlerContext<'_> {
     }
 
     pub(super) fn has_leader(&self) -> bool {
-        self.replica.raft().leadership().1.is_some()
+        let (_, leader) = self.replica.raft().leadership();
+        leader.is_some()
     }
 
     /// Waits while an election is likely to end soon, so that the handler need not decide on stale
@@ -491,8 +492,7 @@ impl HandlerContext<'_> {
         ResponseHeader { revision: revision.0.cast_signed(), ..self.replica.header() }
     }
 
-    /// Yields unless the call is running in a time slice of its own. A handler must call this
-    /// before it visits more than a few keys.
+    /// Suspends the call until it gets a time slice (its turn for a bounded amount of work), unless it is running in one. A handler must call this before it visits more than a few keys.
     pub(super) fn wait_for_time_slice(&self) -> HandlerResult<()> {
         if self.has_time_slice { Ok(()) } else { Err(Suspend::Yield) }
     }

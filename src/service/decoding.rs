@@ -66,8 +66,7 @@ impl RepeatedFields {
         }
     }
 
-    /// Adds the elements of a message to `elements`. Stops at the first malformed field, or once
-    /// the count exceeds `max_elements`.
+    /// Adds the elements of a message to `elements`. Stops and returns `None` at the first malformed field. Also stops once the count exceeds `max_elements`.
     fn count(
         self,
         mut rest: &[u8],
@@ -90,7 +89,7 @@ impl RepeatedFields {
             };
             let field = rest.split_off(..len_bytes)?;
 
-            // The numbers are the field numbers in etcd's proto files.
+            // Each arm matches a field number in etcd's proto files. It gives the number of elements that the field adds, and the type of the nested message to count next.
             let (added, inner) = match (self, number) {
                 (RepeatedFields::Txn, 1) => (1, None),
                 (RepeatedFields::Txn, 2 | 3) => (1, Some(RepeatedFields::Operation)),
@@ -104,8 +103,7 @@ impl RepeatedFields {
             };
 
             *elements += added;
-            // Keep counting after a malformed nested message: it may lie in a group, which the
-            // decoder skips without failing.
+            // Keep counting after a malformed nested message. It may lie in a protobuf group, which the decoder skips without failing, so the fields after it may still be decoded.
             let _is_whole =
                 inner.map(|inner| inner.count(field, depth + 1, max_elements, elements));
         }

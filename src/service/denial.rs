@@ -72,7 +72,9 @@ fn check(request: &Request, permissions: UserPermissions<'_>) -> Result<(), Auth
     Ok(())
 }
 
+/// Describes a key or a range for an error message. As in etcd, an empty `range_end` means one key, and `[0]` means no upper bound.
 fn describe_keys(key: &[u8], range_end: &[u8]) -> String {
+    // Compute the range end that would select exactly the keys with the prefix `key`.
     let after_prefix = key.iter().rposition(|byte| *byte < u8::MAX);
     let after_prefix = after_prefix.map(|at| [&key[..at], &[key[at] + 1]].concat());
 

@@ -4,6 +4,8 @@
 //! meanwhile. So a linearizable read is checked as of its read index, and a stream ends when its
 //! permission is revoked. Each member checks a write again when it applies it (`store/auth`).
 //!
+//! A *handler* implements one method. It is run again after each wait, and may return a *stream*, which then runs in its place. A member has *caught up* once it has applied what a leader had committed. Until then, its users and roles may be incomplete.
+//!
 //! The table in `methods.rs` gives the permission that each method requires. Only `identify`
 //! evaluates credentials.
 //!
@@ -18,8 +20,7 @@
 //! watches from resuming, the member cancels only the revoked watch, and the program sees no
 //! reason.
 //!
-//! With `await-auth`, the same check blocks access to a new store while access control is still
-//! off.
+//! With the setting `await-auth`, the same check blocks access to a new store while access control is still off.
 
 use super::auth::token::CallerCredential;
 use super::call::CallHead;
@@ -43,8 +44,7 @@ pub(super) enum CallPhase {
     Stream,
 }
 
-/// Checks that the caller may make `request`, and waits if this member must first catch up or
-/// verify a password.
+/// Checks that the caller may make `request`, and waits if this member must first catch up or verify a password. Stores the result in `cx.state.caller`, so that the check is repeated only after users or roles have changed.
 pub(super) fn authorize(
     request: &Request,
     CallHead { credential, request_bytes, .. }: &CallHead,
@@ -67,6 +67,7 @@ pub(super) fn authorize(
         {
             cx.state.applied = None;
         }
+        // The write was already applied, and apply has checked its permissions.
         Some(_) => return Ok(()),
         None => {}
     }
@@ -187,9 +188,7 @@ pub(super) fn is_stale(request: &Request) -> bool {
 /// Returns the user that a credential authenticates. This is the only function that evaluates
 /// credentials.
 ///
-/// A user's id changes with the password, so the id in a simple token or of an open stream may no
-/// longer belong to any user. [`Auth::permissions`](crate::store::Auth::permissions) rejects such
-/// an id, both here and at apply.
+/// A user's id changes with the password, so the id in a simple token or of an open stream may no longer belong to any user. `AuthStore::permissions` rejects such an id, both in [`authorize`] and at apply.
 fn identify(
     request: &Request,
     credential: &CallerCredential,

@@ -1,7 +1,6 @@
 //! Implements etcd's HTTP pages `/version`, `/health`, `/livez` and `/readyz`.
 //!
-//! A page is a list of checks, and each check is an ordinary call. The transport makes these calls,
-//! and passes their results back.
+//! A page is a list of checks, and each check is a request that the service handles like a client's. The HTTP transport loops: it gets a request from [`HealthPage::next_request`], makes that call, and passes the result to [`HealthPage::record`]. Then it sends [`HealthPage::body`].
 
 use serde_json::json;
 
@@ -27,6 +26,7 @@ pub struct HealthPage {
     results: Vec<Result<(), Error>>,
 }
 
+/// The page's body: JSON for `/version` and `/health`, or the list of checks of `/livez` and `/readyz`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageFormat {
     Version,

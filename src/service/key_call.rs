@@ -46,6 +46,7 @@ pub struct KeyCall {
     pub verb: KeyVerb,
     key: Bytes,
     query: KeyQuery,
+    /// The revisions that satisfy `If-Match` alone.
     if_match: RevisionSet,
     /// The revisions that satisfy both `If-Match` and `If-None-Match`.
     allowed: RevisionSet,
@@ -232,6 +233,7 @@ impl KeyCall {
         }
     }
 
+    /// Interprets the response to a put or a delete.
     fn written(&self, response: &Response) -> KeyResult {
         let header = match self.method() {
             Method::Put => decode::<pb::PutResponse>(response).header,
@@ -249,6 +251,7 @@ impl KeyCall {
         }
     }
 
+    /// Interprets the response to a list or a long poll, which may be for a prefix or for one key.
     fn read_page(&self, page: &KeysResponse) -> KeyResult {
         let mut items = KeyItems(page.items.clone());
         let Some(request) = self.query.listing() else {
@@ -259,6 +262,7 @@ impl KeyCall {
         KeyResult::List(KeyPage { items, keys_only: request.keys_only, next })
     }
 
+    /// Applies the preconditions to the `mod_revision` and value that a read has found, if any.
     fn read(&self, entry: Option<(i64, Bytes)>) -> KeyResult {
         match entry {
             None => KeyResult::NotFound,
@@ -295,9 +299,10 @@ impl RevisionSet {
             let (tag, after) = split_tag(weak.unwrap_or(&rest[start..])).ok_or_else(|| {
                 malformed("is malformed; give * or revisions in double quotes, as in the ETag")
             })?;
-            revisions.extend(
-                revision_of(tag).filter(|_| comparison == EtagComparison::Weak || weak.is_none()),
-            );
+            let is_comparable = comparison == EtagComparison::Weak || weak.is_none();
+            if is_comparable && let Some(revision) = revision_of(tag) {
+                revisions.insert(revision);
+            }
             if revisions.len() > MAX_TAGS {
                 return Err(malformed(&format!("has more than {MAX_TAGS} revisions")));
             }
@@ -337,7 +342,10 @@ fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
 /// Returns the revision that an entity tag stands for. HTTP compares tags as text, so `07` and `+7`
 /// match no revision.
 fn revision_of(tag: &[u8]) -> Option<i64> {
-    str::from_utf8(tag).ok()?.parse().ok().filter(|_| matches!(tag, [b'1'..=b'9', ..]))
+    if !matches!(tag, [b'1'..=b'9', ..]) {
+        return None;
+    }
+    str::from_utf8(tag).ok()?.parse().ok()
 }
 
 /// Converts a response into its protobuf message, by encoding and decoding it. This copies a value

@@ -4,8 +4,7 @@
 //! intends, or keep a key forever that should expire. Both HTTP transports pass a URL fragment on
 //! as a query that is empty or contains a `?`, so fragments are rejected here too.
 //!
-//! A page's `next` token contains everything that any member needs to continue the list. It is
-//! URL-safe base64 of:
+//! A list of keys is returned in *pages*. A page's `next` token, which the client passes as `after`, contains everything that any member needs to continue the list. It is URL-safe base64 of:
 //!
 //! ```text
 //!   | CRC-32 of the prefix and the rest | revision | next key, without the prefix |
@@ -43,7 +42,9 @@ pub(super) enum KeyQuery {
     None,
     /// Reads one key without a quorum.
     Stale,
+    /// Lists the keys with a prefix.
     List(KeysRequest),
+    /// Waits for a change of a key or a prefix, and then reads it (a long poll).
     Wait(KeysRequest),
     /// Puts the key with this time to live, in seconds.
     Ttl(i64),
@@ -74,6 +75,7 @@ impl KeyQuery {
         }
     }
 
+    /// Validates the parameters of a `GET` or `HEAD`, and returns the kind of read that they select.
     fn of_read(key: &Bytes, parameters: &QueryParameters<'_>) -> Result<KeyQuery, String> {
         for (name, needed) in
             [("keys", "prefix"), ("limit", "prefix"), ("after", "prefix"), ("wait", "since")]
@@ -154,6 +156,7 @@ impl<'a> QueryParameters<'a> {
         self.0.iter().any(|(given, _)| *given == name)
     }
 
+    /// Parses the parameter `name`, if it is present. If `parse` rejects its value, the error includes `advice`.
     fn get<T>(
         &self,
         name: &str,
@@ -191,6 +194,7 @@ pub(super) fn encode_next(prefix: &[u8], revision: u64, key: &[u8]) -> String {
     BASE64.encode([&checksum(prefix, &position)[..], &position].concat())
 }
 
+/// Returns the revision and the next key (without `prefix`) of a `next` token, or `None` if the token is damaged or belongs to another prefix.
 fn decode_next(prefix: &[u8], text: &str) -> Option<(u64, Bytes)> {
     let bytes = BASE64.decode(text).ok()?;
     let (stated, position) = bytes.split_first_chunk::<4>()?;

@@ -26,9 +26,14 @@ use crate::store::TxnLimits;
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
 ///
-/// A row gives the method's properties, its gRPC paths, its HTTP paths below `/v3/` in brackets,
-/// and then its handler, request type and response type. A method without a path is reachable only
-/// through `/kv/` (`key_call.rs`), and its messages are not part of the public API.
+/// A row has these columns, in order:
+///
+/// 1. The name of the method.
+/// 2. Its [`ApiFamily`], [`AccessLevel`], [`RequiredPermission`], [`MethodMode`] and [`CallShape`].
+/// 3. Its gRPC paths, and then its HTTP paths below `/v3/` in brackets.
+/// 4. After `=>`: its handler, request type and response type.
+///
+/// A method without a path is reachable only through `/kv/` (`key_call.rs`), and its messages are not part of the public API.
 macro_rules! methods {
     ($(
         $name:ident: $api:ident $access:ident $right:ident $mode:ident $shape:ident $($path:literal)|* [$($http:literal),*]
@@ -394,9 +399,7 @@ impl Method {
         matches!(self.row().shape, CallShape::Wait | CallShape::Watch | CallShape::Duplex)
     }
 
-    /// Returns whether a call keeps a lease or a key alive. Such a call skips the run queue, where
-    /// waiting behind a thousand long lists could outlast a short TTL. That is safe because each of
-    /// its steps is small.
+    /// Returns whether a call keeps a lease or a key alive. Such a call runs at once instead of waiting for its turn, because waiting behind a thousand long range reads could outlast a short TTL. That is safe because each of its steps is small.
     pub(super) fn keeps_alive(self) -> bool {
         self.row().mode == MethodMode::Renew || self == Method::PutTtl
     }
@@ -457,6 +460,7 @@ struct ErasedStream<Q, R> {
     wrap: fn(R) -> Response,
 }
 
+/// Converts the reply of one method's handler to the `Request` and `Response` enums of all methods.
 fn erase<Q: 'static, R: 'static>(
     reply: HandlerReply<Q, R>,
     unwrap: fn(Request) -> Q,

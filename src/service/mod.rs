@@ -1,15 +1,16 @@
 //! Implements the client API: what each call does, who may make it, and which resources it may use.
 //!
-//! The service is a pure state machine that owns the replica. The server and the simulator pass it
-//! the same inputs. It has no task, timer or lock.
+//! The service is a pure state machine that owns the replica (Raft, the store and the membership). The server and the simulator pass it the same inputs. It has no task, timer or lock.
+//!
+//! A *call* is one request with its responses, or one stream. A *transport* (gRPC or HTTP) has the connection, and passes the call to the service. The service runs on the first *executor* (thread), and the other executors take some work off it.
 //!
 //! ```text
-//!   dispatch      runs the calls and their waits                    call, guard, slots
+//!   dispatch      runs the calls and their waits                    call, denial, guard, slots
 //!   shards        the work of the other executors: gets, small writes and events
 //!   health_pages  the checks of /health, /livez and /readyz
 //!   key_call      maps /kv/KEY and its preconditions to one call    key_query
-//!   record        describes ended calls, for the logs and for `top`
-//!   pipeline      splits and joins the messages of a pipeline, for its transport
+//!   record        describes ended calls, for the logs and for `mokv top`
+//!   pipeline      encodes the messages of a stream that carries many unary calls
 //!   methods       one row for each method                           decoding
 //!   handlers      one function for each method
 //!   context       the waits of a handler, and streams               response, watchers, offload, claims
@@ -19,8 +20,7 @@
 //!   admission     limits, budgets and fair queues
 //! ```
 //!
-//! A module imports only those below it in this list. The right column names the helper modules of
-//! a layer. `context.rs` explains how to write a handler, and `call.rs` what a transport must do.
+//! A module imports only those below it in this list. The right column names the helper modules of a layer, and all layers may use `call_id`. `context.rs` explains how to write a handler, and `call.rs` what a transport must do.
 
 mod admission;
 mod auth;

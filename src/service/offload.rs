@@ -1,15 +1,14 @@
-//! Tracks the watch streams that the service has *offloaded*: a worker sends their events for a
-//! while (`shards/relay.rs`).
+//! Tracks the watch streams that the service has *offloaded*: a worker sends their events for a while (`shards/relay.rs`).
 //!
-//! ```text
-//!   busy, and up to date ── Lend ──> offloaded ── a request, a timer, new permissions ── Recall ──+
-//!            ^                           +──── its client is behind, or all streams are quiet ────+
-//!            +────────────────────────────────── Return ──────────────────────────────────────────+
-//! ```
+//! The *service* runs on the first executor (thread), and has the store. A *worker* is any other executor. A busy stream costs the service less if the worker that has its connection builds its responses. The service then only *relays* the store's events to that worker.
 //!
-//! A worker handles only the common case and returns the stream for anything else, so the rules of
-//! watches are implemented only in `handlers/watch/`. Each event is sent to a worker once, however
-//! many of its watchers want it.
+//! 1. The service offloads a stream that is busy and up to date, with the message `Lend`.
+//! 2. It *recalls* the stream, with `Recall`, after a request from the client, at a timer, or when permissions change.
+//! 3. The worker gives the stream back with `Return`. It also does so unasked if the client is behind, or if none of its streams gets events.
+//!
+//! A worker handles only the common case and returns the stream for anything else, so the rules of watches are implemented only in `handlers/watch/`. Each event is sent to a worker once, however many of its watchers want it.
+//!
+//! A returned stream reads its unsent events from the store. So this module also tracks the first revision that each stream may still need, which the store must keep.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,20 +69,21 @@ pub(super) struct OffloadedStreams {
     workers: BTreeMap<u16, RelayWorker>,
     /// The first revision whose events have not been sent to the workers.
     next_revision: Revision,
-    /// The streams that were recalled or returned and have not run since. Each has the first
-    /// revision that it may need, and its state once that has arrived.
+    /// The streams that were recalled or returned and have not run since. Each value is the first revision that the stream may need, and the stream's state once the worker has sent it.
     returning: BTreeMap<CallId, (Revision, Option<ReturnedStream>)>,
     /// The streams of `returning`, sorted by the first revision that they may need.
     returning_by_revision: BTreeSet<(Revision, CallId)>,
 }
 
+/// A worker that has offloaded streams.
 struct RelayWorker {
     streams: BTreeSet<CallId>,
+    /// None of the worker's streams needs an event before this revision.
     needed: Revision,
 }
 
 impl OffloadedStreams {
-    /// Records that a stream is offloaded. It must have read all events up to `scanned`.
+    /// Records that a stream is handed to its worker. The stream must have read all events up to `scanned`, the last revision whose events have woken their watchers.
     pub(super) fn offload(&mut self, id: CallId, scanned: Revision) {
         if self.workers.is_empty() {
             self.next_revision = scanned.next();
@@ -115,6 +115,7 @@ impl OffloadedStreams {
         returned
     }
 
+    /// Records how far the streams of a worker have got.
     pub(super) fn report(&mut self, RelayReport { executor, needed, .. }: RelayReport) {
         self.workers.entry(executor).and_modify(|worker| worker.needed = worker.needed.max(needed));
     }
@@ -159,6 +160,7 @@ impl OffloadedStreams {
         scanned: Revision,
         limits: &ClientLimits,
     ) -> Option<(StoreEvents, Revision)> {
+        // In etcd's notation, the range from `[0]` to `[0]` has all keys.
         let key = [0].into();
         let range_end = [0].into();
         let all = EventFilter {
@@ -173,6 +175,7 @@ impl OffloadedStreams {
         };
         let mut cursor = EventCursor::at(self.next_revision);
         let events = store.read_events(&all, &mut cursor, scanned, work_budget).ok()?;
+        // A cursor with an offset has stopped inside a revision, because that revision is too large.
         (cursor.offset == 0).then(|| {
             self.next_revision = cursor.revision;
             (events, cursor.revision.prev())

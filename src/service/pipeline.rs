@@ -22,11 +22,15 @@ const METHODS: [Method; 7] = {
     use Method::*;
     [Get, Set, Delete, Range, Put, DeleteRange, Txn]
 };
-/// The protobuf field numbers in the messages of a pipeline.
+/// The protobuf field number of the calls in a `PipelineRequest`, and of the results in a `PipelineResponse`.
 const ITEMS: u32 = 1;
+/// The field number of the id in a call and in a result.
 const ID: u32 = 1;
+/// The field number of the timeout in a call.
 const TIMEOUT: u32 = 2;
+/// The field number of the error status in a result.
 const STATUS: u32 = 2;
+/// The field number of the request or response of the first of [`METHODS`].
 const FIRST_METHOD: u32 = 3;
 
 /// A `PipelineCall` whose request is still encoded.
@@ -64,6 +68,7 @@ pub fn take_call(message: &mut Bytes) -> Result<Option<PipelinedCall>, Error> {
     Ok(call)
 }
 
+/// Parses the `fields` of one `PipelineCall`, which are a slice of `message`. If they are malformed, only the call's `request` is an error.
 fn parse_call(mut fields: &[u8], message: &Bytes) -> PipelinedCall {
     let mut id = 0;
     let mut timeout_ms = 0;
@@ -79,6 +84,7 @@ fn parse_call(mut fields: &[u8], message: &Bytes) -> PipelinedCall {
                     (Some(method), WireField::Message(encoded)) if request.is_none() => {
                         request = Some((*method, encoded));
                     }
+                    // A field of an unknown method is ignored. A second request, or one with the wrong wire type, is invalid.
                     (method, _) => is_valid &= method.is_none(),
                 }
             }
@@ -103,6 +109,7 @@ fn parse_call(mut fields: &[u8], message: &Bytes) -> PipelinedCall {
     PipelinedCall { id, timeout_ms, request }
 }
 
+/// Removes the next protobuf field from `rest`, and returns its number and value. Returns `None` if it is malformed.
 fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, WireField<'a>)> {
     let (number, wire_type) = decode_key(rest).ok()?;
     let field = match wire_type {
@@ -141,7 +148,7 @@ pub fn put_result(
     let bytes = parts.iter().map(EncodeResponse::len_bytes).sum::<usize>() as u64;
     let head_bytes = 2 + encoded_len_varint(id) + encoded_len_varint(bytes);
 
-    // Encode the header on the stack, because a slice takes single bytes faster than `out` does.
+    // Encode the fields before the response into a buffer on the stack, because writing single bytes to a slice is faster than writing them to `out`.
     let mut head = [0; 40];
     let mut rest = &mut head[..];
     for (number, wire_type, value) in [

@@ -1,10 +1,8 @@
 //! Defines responses that share their keys and values with the store, instead of copying them.
 //!
-//! The connection's executor encodes these responses directly into its buffer. So a value is copied
-//! once, and a large range only as fast as its client reads.
+//! The executor (thread) that has the client's connection encodes these responses directly into its buffer. So a value is copied once, and a large range only as fast as its client reads. A [`Version`] is a shared reference to one version of a key in the store. The *prefix* of a message is the transport's framing, such as gRPC's length header.
 //!
-//! The responses that apply builds, and those of small transactions, are ordinary protobuf messages
-//! with copied values.
+//! Responses that are built while a write is applied, and those of small transactions, are ordinary protobuf messages with copied values.
 
 use std::collections::VecDeque;
 
@@ -207,7 +205,9 @@ impl<M: EncodeResponse> EncodeResponse for MessageChunk<M> {
         match self {
             MessageChunk::Whole(message) => message.put(out, prefix),
             MessageChunk::Partial(message_bytes, fragments) => {
-                message_bytes.iter().for_each(|bytes| prefix(out, *bytes));
+                if let Some(bytes) = message_bytes {
+                    prefix(out, *bytes);
+                }
                 fragments.iter().for_each(|fragment| fragment.put(out));
             }
         }
@@ -264,6 +264,7 @@ impl WatchChunk {
         self
     }
 
+    /// Appends the encoding of this chunk. `put_version` encodes each key-value pair, with the given field number.
     fn put_with(
         &self,
         out: &mut BytesMut,
@@ -311,6 +312,7 @@ impl EncodeResponse for WatchChunk {
             if value_bytes < SHARED_VALUE_BYTES {
                 return put_message(tag, &fields, out);
             }
+            // Encode everything up to the value, and then add the value as a chunk of its own.
             put_delimiter(tag, len_of(&fields), out);
             put_fields(&key_value(version, KeyValueContent::KeysOnly), out);
             put_delimiter(VALUE, value_bytes, out);
@@ -399,10 +401,12 @@ fn put_fields(fields: &[ProtoField<'_>], out: &mut BytesMut) {
     }
 }
 
+/// Returns the encoded size of a length-delimited field with `len_bytes` of content. The field number must fit in one byte.
 fn delimited_len(len_bytes: usize) -> usize {
     1 + encoded_len_varint(len_bytes as u64) + len_bytes
 }
 
+/// Appends the field number and the length with which a length-delimited field begins.
 fn put_delimiter(tag: u8, len_bytes: usize, out: &mut BytesMut) {
     const LENGTH_DELIMITED: u8 = 2;
     out.put_u8(tag << 3 | LENGTH_DELIMITED);

@@ -1,9 +1,10 @@
 //! Defines a slab that maps the id of each open call to a value.
+//!
+//! A [`CallId`] has the *executor* (thread) of the call's connection, a small *slot* number that no other open call of that executor has, and a *generation* that distinguishes the calls that use one slot after another.
 
 use super::call_id::CallId;
 
-/// Values indexed by the executor and the slot of a call id. Each value is stored with its call's
-/// generation, so that the id of an ended call finds nothing.
+/// Values indexed first by the executor and then by the slot of a call id. An entry is the call's generation and its value, so that the id of an ended call finds nothing.
 pub(super) struct CallSlots<T>(Vec<Vec<Option<(u32, T)>>>);
 
 impl<T> Default for CallSlots<T> {

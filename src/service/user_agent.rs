@@ -1,7 +1,6 @@
-//! Recognizes, by the header `user-agent`, the client libraries that need special handling.
+//! Recognizes, by the header `user-agent`, the client libraries that need special handling. A *quirk* is a behaviour of such a library to which the server adapts.
 //!
-//! The patterns deliberately match in different ways. Released servers use exactly these rules, so
-//! unifying them would change the responses that some clients get.
+//! The patterns deliberately match in different ways: some at the start of a word, and others anywhere and ignoring case. Released servers use exactly these rules, so unifying them would change the responses that some clients get.
 
 use strum::VariantArray;
 
@@ -16,8 +15,7 @@ const CLIENTS: [(AgentPattern, ClientQuirk); 9] = [
     (AgentPattern::Anywhere("tonic/"), ClientQuirk::LimitsSmallFrames),
     (AgentPattern::Anywhere("grpc"), ClientQuirk::AcceptsDetails),
     (AgentPattern::Anywhere("connect-"), ClientQuirk::AcceptsDetails),
-    // A gRPC library appends its name to the program's, so a truncated user agent may have lost it.
-    // Assume such a library.
+    // A gRPC library appends its name to the program's, so a truncated user agent may have lost the library's name. Assume that such a client uses a gRPC library.
     (AgentPattern::Truncated, ClientQuirk::AcceptsDetails),
 ];
 

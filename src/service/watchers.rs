@@ -1,12 +1,16 @@
 //! Indexes the watchers of keys, and wakes their calls when those keys change.
 //!
+//! A *watcher* is the state of one watch, and belongs to a *call* (a client's stream). It is *parked* while it has read all its events and waits for the next. A stream is *offloaded* while a *worker* (another executor) sends its events (`offload.rs`).
+//!
 //! ```text
 //!   parked in an index ── the scan finds its event ──> woken ── taken by its call, which reads the store ──> parked
 //! ```
 //!
-//! A single scan follows the events of the store, and wakes the matching watchers. A watcher has no
+//! A single *scan* follows the events of the store, and wakes the matching watchers. A watcher has no
 //! event queue, only the next revision that it needs, so it reads past and new events in the same
 //! way. A watcher whose client does not read stays out of the index, so it adds no cost to writes.
+//!
+//! The *lag scan* is a separate search, which finds the watchers that are furthest behind for `mokv top`. Both scans bound their work by a number of *visits*: looks at one event or one watcher.
 //!
 //! The index stores each range under the longest common prefix of its keys. For an event, the scan
 //! looks up its key, and each prefix of that key whose length some range uses.
@@ -23,7 +27,7 @@ use super::offload::OffloadedStreams;
 use crate::store::{EventCursor, EventFilter, Store, Version, WatchedHistory};
 use crate::types::Revision;
 
-/// The placeholder for a watcher's next revision while its stream is offloaded to a worker.
+/// The placeholder for a watcher's next revision while another executor sends the events of its stream.
 const OFFLOADED: Revision = Revision(u64::MAX);
 /// The maximum number of watchers that one search for the slowest watchers visits.
 const LAG_SCAN_VISITS: usize = 64 << 10;
@@ -38,7 +42,7 @@ pub(super) struct WatcherRegistry<C> {
     parked: BTreeMap<u32, SmallVec<WatcherSlot, 4>>,
     /// For each prefix length, the number of watched ranges whose prefix has that length.
     prefix_lengths: BTreeMap<usize, usize>,
-    /// The number of watchers that are not parked, by their next revision.
+    /// For each revision, the number of watchers that must read from it next. Parked watchers, which have nothing to read, are not counted.
     behind: BTreeMap<Revision, usize>,
     /// For each call, the watchers that were woken and that the call has not taken yet.
     woken: BTreeMap<C, Vec<WatcherSlot>>,
@@ -84,7 +88,9 @@ pub struct WatchCounts {
 /// The state of the search for the watchers that are furthest behind.
 #[derive(Default)]
 pub(super) struct LagScan {
+    /// The slot at which the next search continues.
     next: usize,
+    /// The result of the previous search.
     slowest: Vec<WatcherSlot>,
 }
 
@@ -95,8 +101,7 @@ pub(super) struct KeyWatcher<C> {
     pub(super) filter: EventFilter,
     pub(super) state: WatchState,
     pub(super) call: C,
-    /// The first revision that this watcher needs. While it is parked, it also needs nothing before
-    /// the position of the scan.
+    /// The first revision that this watcher needs. It is not updated while the watcher is parked (waits for an event): revisions that the scan has passed since had no event for it.
     next: Revision,
     prefix_hash: u32,
     /// The watcher's position in its bucket of the index, or `None` if it is not parked.
@@ -173,7 +178,9 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         }
 
         let prefix = range_prefix(&filter.key, &filter.range_end);
-        prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
+        if let Some(prefix) = prefix {
+            count_up(&mut self.prefix_lengths, prefix.len());
+        }
         let prefix_hash = crc32fast::hash(prefix.unwrap_or(&filter.key));
 
         let state = WatchState::default();
@@ -211,8 +218,7 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         parked.copied().filter(|slot| self[*slot].wants(event))
     }
 
-    /// Parks a watcher that its call has finished reading with. Wakes it again instead if the scan
-    /// is already past its next revision, because it may have missed an event.
+    /// Puts a watcher that has finished reading back into the index, to wait for its next event. If the scan for events has already passed the watcher's next revision, the watcher may have missed an event, so it is woken again instead.
     pub(super) fn park_or_wake(&mut self, slot: WatcherSlot) {
         let KeyWatcher { call, next, prefix_hash, .. } = self[slot];
         if (next, 0) < (self.scan.revision, self.scan.offset) {
@@ -251,8 +257,10 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         self.unpark(slot);
         let KeyWatcher { filter, next, .. } = self.all.remove(slot as usize);
         count_down(&mut self.behind, next);
-        range_prefix(&filter.key, &filter.range_end)
-            .inspect(|prefix| count_down(&mut self.prefix_lengths, prefix.len()));
+        if let Some(prefix) = range_prefix(&filter.key, &filter.range_end) {
+            count_down(&mut self.prefix_lengths, prefix.len());
+        }
+        // Free the slab's memory.
         if self.all.is_empty() {
             self.all = Slab::new();
         }
@@ -271,8 +279,7 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         !self.all.is_empty() && self.scanned() < store.revision()
     }
 
-    /// Continues the scan for about `max_visits` events and watchers. Returns the calls that have
-    /// woken watchers now, and had none before.
+    /// Goes through the store's next events, and wakes the watchers that want them. Stops after looking at about `max_visits` events and watchers. Returns the calls that have woken watchers now, and had none before.
     pub(super) fn scan(&mut self, store: &Store, max_visits: usize) -> Vec<C> {
         let mut calls = Vec::new();
         let mut visits = max_visits;
@@ -335,8 +342,7 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
     /// Returns the watchers that are furthest behind revision `last`, each with its lag in
     /// revisions.
     ///
-    /// One call visits only the next part of all watchers, and the results of the previous call.
-    /// `needed_by` returns the next revision of a stream that was offloaded.
+    /// To bound its work, each search visits only the next part of all watchers, and those that the previous search returned. `needed_by` returns the next revision of a stream that was handed to another executor.
     pub(super) fn lag_scan(
         &self,
         lag_scan: &mut LagScan,

@@ -1,5 +1,6 @@
-//! Shares a limited resource, such as memory, fairly among clients. Each IP address counts as one
-//! client.
+//! Shares a limited resource, such as memory, fairly among clients. Each IP address counts as one client. The resource is a *budget*, and a *permit* is an amount that a client holds of it.
+//!
+//! A *claim* is a request for an amount that may wait. Other requests fail unless they fit at once.
 //!
 //! A client may take more only if it then holds no more than remains free. So the first client gets
 //! at most half of the budget, and the second at most half of the rest. A client that holds nothing
@@ -12,14 +13,12 @@
 //! | request | its address may then hold |
 //! |---|---|
 //! | from a [connection](FairBudget::for_connection) that holds little or nothing, while others of its address hold more | 3/4 |
-//! | the same, as a claim that can wait. It leaves capacity for the largest claim of another address | 2/3 |
+//! | a claim from such a connection. The largest possible claim of another address (1/3) must still fit | 2/3 |
 //! | a lease renewal, so that writes cannot crowd it out | 7/8 |
 //!
-//! A *claim* is a request for an amount that may wait. Claims that do not fit wait in a fair queue.
-//! The client that holds least is served first, and within that client the connection that holds
-//! least. The claims of one connection keep their order.
+//! Claims that do not fit wait in a fair queue. The client that holds least is served first, and within that client the connection that holds least. The claims of one connection keep their order.
 //!
-//! Executors can [share](FairBudget::shared) a budget. Each executor has its own accounts and
+//! Executors (the server's threads) can [share](FairBudget::shared) a budget. Each executor has its own accounts and
 //! queue, and may use what the other executors leave free. So a client on one executor gets as much
 //! as it would on a server with a single executor.
 //!
@@ -38,7 +37,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// An executor reports its use of a shared budget in steps of this size, so most calls touch no
 /// shared counter.
 const REPORTED_STEP: usize = 64 << 10;
-/// A connection counts as holding little while it holds at most `capacity / LITTLE_PARTS`.
+/// A connection counts as holding little while it holds at most the capacity divided by this number.
 const SMALL_HOLDING_DIVISOR: usize = 32;
 /// For a connection that holds little, its client may hold up to this multiple of the free amount
 /// (3/4 of the budget).
@@ -52,6 +51,7 @@ const RENEWAL_FACTOR: usize = 7;
 #[derive(Clone)]
 pub struct FairBudget {
     accounts: Rc<RefCell<BudgetAccounts>>,
+    /// The connection to which this handle's permits are charged.
     connection: u64,
 }
 
@@ -61,8 +61,7 @@ pub struct BudgetPermit {
     accounts: Rc<RefCell<BudgetAccounts>>,
     holder: PermitHolder,
     amount: usize,
-    /// The number of the permit's claim, if it had to queue. The permit holds `amount` once that
-    /// claim has left the queue.
+    /// The number of the permit's claim (its request in the queue), if it had to wait. The permit holds `amount` once that claim has left the queue.
     claim: Option<u64>,
     /// The amount that was temporarily returned to the budget. [`resume`](BudgetPermit::resume)
     /// acquires it again.
@@ -88,14 +87,14 @@ struct PermitHolder {
     client: IpAddr,
 }
 
-/// The sort key of a connection with waiting claims, among the connections of its client. The
-/// smallest is served first.
+/// The sort key of a connection that waits for the budget, among the connections of its client. The smallest is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueuePosition {
     /// The amount that the connection holds.
     held: usize,
-    /// The number of the connection's oldest claim. `amount` is the size of that claim.
+    /// The number of the connection's oldest waiting request. Numbers rise in the order of arrival.
     number: u64,
+    /// The amount that this request waits for.
     amount: usize,
     holder: PermitHolder,
 }
@@ -252,8 +251,7 @@ impl BudgetPermit {
         is_granted
     }
 
-    /// Queues a claim after [`try_acquire`](BudgetPermit::try_acquire) has failed. Does nothing if
-    /// this permit already has a claim.
+    /// Queues a request for `amount` after [`try_acquire`](BudgetPermit::try_acquire) has failed. Does nothing if this permit has already queued one.
     ///
     /// `on_grant` is called once the permit holds the amount. The callback must not use the budget,
     /// which is borrowed while it runs.
@@ -296,7 +294,7 @@ impl BudgetPermit {
         amount == 0 || self.try_acquire(amount)
     }
 
-    /// Returns the amount that is held or claimed.
+    /// Returns the amount that the permit holds, or waits for.
     #[must_use]
     pub fn amount(&self) -> usize {
         self.amount
@@ -363,8 +361,7 @@ impl BudgetAccounts {
         self.capacity.saturating_sub(others).max(self.own_capacity)
     }
 
-    /// Limits `amount` to a third of the budget. A client can then hold one oversized claim at a
-    /// time, and its smaller claims still fit beside it.
+    /// Limits `amount` to a third of the budget, so that an oversized request can still be granted. A client, which may hold half, then has room for one such request at a time, and for smaller ones beside it.
     fn clamp_claim(&self, amount: usize) -> usize {
         amount.min(self.capacity.div_ceil(3))
     }
@@ -419,6 +416,7 @@ impl BudgetAccounts {
         result
     }
 
+    /// Returns the sort key of `holder` in the fair queue, or `None` if it does not wait.
     fn position_of(&self, holder: PermitHolder) -> Option<QueuePosition> {
         let (number, claim) = self.queues.get(&holder)?.first_key_value()?;
         Some(QueuePosition {
@@ -473,6 +471,7 @@ impl BudgetAccounts {
     /// While a client that holds nothing is waiting, clients that already hold some of the budget
     /// get no more. Otherwise their many small claims could starve its large one.
     fn next_to_grant(&self) -> Option<QueuePosition> {
+        // Consider the first claim of each client. The client that holds least wins, then a claim that fits, then the older claim.
         let heads = self.positions.iter().filter_map(|(client, positions)| {
             let position = positions.first()?;
             let held = self.held_by(*client);

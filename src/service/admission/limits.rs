@@ -1,6 +1,8 @@
 //! Defines every limit that the server imposes on clients. `docs/reference/limits.md` explains
 //! those that users can set or must act on.
 //!
+//! The server runs on several *executors* (threads). The first runs the *service*, which has the store and handles the calls. The others are *workers*, each with a *shard*: a copy of some of the keys. A *pipeline* is one gRPC stream that carries many calls. *Admission* is the wait until a budget, or the replica, has room for a request. A *time slice* is a bounded run of one call, after which other calls run.
+//!
 //! Most limits are memory budgets. Without them, a burst of large requests or a client that reads
 //! nothing would use up the memory that the keys need. Each budget is a share of the memory limit.
 //! It has a ceiling, and a floor so that a small server still accepts a large request:
@@ -10,11 +12,11 @@
 //! | requests above 2 KiB, once decoded | 1/16 | 8 to 128 MiB | a request waits in its client |
 //! | responses above 8 KiB | 1/16 | 8 to 512 MiB | a call waits |
 //! | open calls and waiting requests | 1/8 | 16 to 512 MiB | a call is rejected |
-//! | what busy pipelines send ahead, 2 to 8 MiB each | 1/16 | 8 to 512 MiB | each large message takes a round trip |
+//! | requests that busy pipelines send before admission, 2 to 8 MiB per pipeline | 1/16 | 8 to 512 MiB | each large message takes an extra round trip |
 //! | watches | 1/8 | 8 MiB to 1 GiB | a new watch is cancelled |
 //! | unread events above 8 KiB | 1/32 | 8 to 256 MiB | responses get smaller, and a stream waits |
-//! | events and large values of one worker shard | 1/64, divided by the executors | 1 to 64 MiB | the first executor sends them |
-//! | encoded copies of grouped writes that wait for admission | 1/128 | 1 to 64 MiB | further writes wait one by one |
+//! | events and large values that a worker sends itself | 1/64, divided by the executors | 1 to 64 MiB | the service sends them instead |
+//! | encoded copies of small writes that wait for admission as a group | 1/128 | 1 to 64 MiB | further writes wait as separate calls |
 //! | compacted history that watchers still read | 1/16; 1/64 while memory is low | | a watch ends as compacted |
 //!
 //! An open call counts as 2 KiB, and a request that waits for admission as up to 64 KiB more.
@@ -62,13 +64,11 @@ pub struct ClientLimits {
     /// is exhausted. This is also the size of the largest message of a JSON stream that is sent as
     /// one chunk.
     pub event_bytes: usize,
-    /// Each worker's memory budget for the events and large values that it sends itself. Responses
-    /// beyond this budget are sent by the service instead.
+    /// The memory budget of each worker (an executor other than the first) for the events and large values that it sends itself. The first executor sends the responses that exceed this budget.
     pub shard_bytes: usize,
-    /// The service looks up as many as this number of gets for one shard itself, because waking the
-    /// shard's worker would cost more.
+    /// Up to this many gets for one shard (a worker's copy of some keys) are looked up in the store instead, because waking that worker would cost more.
     pub small_group_gets: usize,
-    /// The maximum total size of the encoded commands in write groups that wait for admission.
+    /// The maximum total size of the encoded commands of small writes that wait, in groups, until the replica has capacity.
     pub waiting_group_bytes: usize,
     /// The maximum size of the compacted history that is kept for watchers that have not read it
     /// yet.
@@ -82,14 +82,11 @@ pub struct ClientLimits {
     /// send of a request that is not admitted yet. The windows of 1024 calls fit into one client's
     /// half of `buffer_bytes`.
     pub stream_window_bytes: u32,
-    /// The HTTP/2 window of a connection: the bytes that may be in flight on it. A busy pipeline
-    /// may send as many bytes ahead of admission.
+    /// The HTTP/2 window of a connection: the bytes that may be in flight on it. A busy pipeline (a stream that carries many calls) may send this many bytes before the server has admitted them.
     pub connection_window_bytes: u32,
-    /// The budget for the bytes that busy pipelines send ahead of admission. Once it is exhausted,
-    /// each large message takes an extra round trip.
+    /// The budget for the bytes that busy pipelines (streams that carry many calls) send before the server has admitted them. Once it is exhausted, each large message takes an extra round trip.
     pub window_bytes: usize,
-    /// The server's memory limit. If waiting requests stall a proxy's connection, they may be
-    /// admitted with up to half of the free memory.
+    /// The server's memory limit. Waiting requests can stall the whole connection of a proxy. They may then be admitted beyond their budget, with up to half of the free memory.
     pub memory_bytes: usize,
     /// The server pings an HTTP/2 client after receiving nothing from it for this long.
     pub keepalive_interval_ms: u64,
@@ -102,16 +99,15 @@ pub struct ClientLimits {
     /// The part of `request_bytes` that each executor can always use, whatever the other executors
     /// hold.
     pub own_request_bytes: usize,
-    /// Requests up to this size skip admission, so that deletes and reads do not queue behind large
-    /// puts.
+    /// Requests up to this size do not wait for `request_bytes`, so that deletes and reads do not queue behind large puts.
     pub small_request_bytes: usize,
     /// The memory budget for responses that clients have not read yet. A call waits while it is
     /// exhausted.
     ///
-    /// The response to an executed write cannot wait. It is dropped with the error `UNSENT` if its
+    /// The response to an executed write cannot wait. It is dropped with the error `Error::Unsent` if its
     /// client already holds twice this budget.
     pub response_bytes: usize,
-    /// Responses up to this size skip admission.
+    /// Responses up to this size do not wait for `response_bytes`.
     pub small_response_bytes: usize,
     /// The memory budget for open calls, waiting requests and small unread responses. Waiting would
     /// not free that memory, so a call beyond this budget is rejected.
@@ -128,12 +124,10 @@ pub struct ClientLimits {
     /// keys. A larger transaction is charged a third of this budget, which is also the maximum
     /// charge. One client gets half of the budget, and applying that many keys takes about 6 ms.
     pub txn_keys: usize,
-    /// Transactions that visit up to this many keys skip admission. The transactions of Kubernetes
-    /// read one key.
+    /// Transactions that visit up to this many keys do not wait for `txn_keys`. The transactions of Kubernetes read one key.
     pub small_txn_keys: usize,
 
-    /// The maximum number of keys that a read visits in one time slice. That takes a fraction of a
-    /// millisecond.
+    /// The maximum number of keys that a read visits in one time slice, before it lets other calls run. That takes a fraction of a millisecond.
     pub keys_per_slice: usize,
     /// The payload size of one chunk of a streamed or large response.
     pub chunk_bytes: usize,
@@ -208,9 +202,7 @@ impl ClientLimits {
         self.txn.message_bytes() + if is_range { 0 } else { crate::store::TxnCost::MAX.bytes }
     }
 
-    /// Returns the maximum size of the events that a worker sends in one watch response. Such a
-    /// response never needs etcd's fragmentation. A worker can always queue this many bytes for one
-    /// stream.
+    /// Returns the maximum size of the events in one watch response that a worker (an executor other than the first) sends itself. Such a response never needs etcd's fragmentation. A worker can always queue this many bytes for one stream.
     pub(in crate::service) fn max_relayed_bytes(&self) -> usize {
         self.txn.bytes.min(8 * self.chunk_bytes)
     }

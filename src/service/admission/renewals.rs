@@ -6,7 +6,7 @@
 //! member's queue, or [`BATCH_INTERVAL_MS`] after the previous batch of deferred renewals. At a low
 //! rate it is therefore proposed at once.
 //!
-//! Some renewals are never deferred: a stream's first renewal, a renewal on `/kv/`, and the renewal
+//! Some renewals are never deferred: a stream's first renewal, a renewal through the HTTP API `/kv/`, and the renewal
 //! of a lease that has about a second left. The leader does not delay forwarded renewals either.
 //!
 //! A client thread that renews many leases and awaits each response would slow down to ten renewals
@@ -31,8 +31,7 @@ use crate::service::call_id::CallId;
 
 /// The interval between two batches of deferred renewals, and so the longest wait.
 const BATCH_INTERVAL_MS: u64 = 100;
-/// The batch is proposed early once this many streams wait. A larger batch would save little, and
-/// its streams are all resumed without yielding.
+/// The deferred renewals are proposed early once this many streams wait. A larger batch would save little, and would block the executor for longer, because all its streams run without a pause.
 const MAX_WAITING: usize = 1_024;
 
 /// The streams whose renewals are deferred, and the addresses whose renewals must not be deferred.
@@ -57,9 +56,7 @@ impl DeferredRenewals {
     /// Records that `client` got the response to a renewal, so that its next renewals are not
     /// deferred for a while.
     ///
-    /// A client thread that rotates through the cluster's `members` may be delayed once at each
-    /// other member before it returns here. The quiet period must outlast that, or the thread would
-    /// be delayed in every round. One extra interval covers the commits of the round.
+    /// A client that awaits each response and rotates through the cluster's `members` may be delayed for one interval at each other member before it returns here. The period without deferral must outlast that, or the client would be delayed on every visit. One extra interval covers the time of its commits.
     pub(crate) fn record_response(&mut self, client: IpAddr, members: usize, now_ms: u64) {
         let quiet_from_ms = now_ms + BATCH_INTERVAL_MS * (members as u64 + 1);
         if now_ms >= self.prune_at_ms {
@@ -69,8 +66,7 @@ impl DeferredRenewals {
         self.quiet_from_ms.insert(client, quiet_from_ms);
     }
 
-    /// Adds a stream to the next batch if its client has been quiet. Returns false if its renewals
-    /// must be proposed now.
+    /// Adds a stream to the next batch if its client has had no renewal response for a while. Returns false if the stream's renewals must be proposed now.
     pub(crate) fn defer(&mut self, id: CallId, client: IpAddr, now_ms: u64) -> bool {
         let is_quiet = self.quiet_from_ms.get(&client).is_none_or(|from_ms| now_ms >= *from_ms);
         if self.is_flushing || !is_quiet {
@@ -84,7 +80,7 @@ impl DeferredRenewals {
         self.waiting.contains(&id)
     }
 
-    /// Returns the time at which the next batch must be proposed, if any stream is waiting.
+    /// Returns the time at which the next batch must be proposed, if any stream is waiting. A full batch is due at once.
     pub(crate) fn deadline_ms(&self) -> Option<u64> {
         match self.waiting.len() {
             0 => None,

@@ -1,5 +1,4 @@
-//! Queues the calls that are ready for a time slice. Clients are served round-robin, and the calls
-//! of one client in FIFO order.
+//! Queues the calls that are ready for a time slice, which is a bounded run of one call. Clients (IP addresses) are served round-robin, and the calls of one client in FIFO order. So a client with many calls cannot starve the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;

@@ -1,13 +1,11 @@
-//! Queues writes until the replica admits them. A write that is cancelled or expires in this queue
-//! costs the cluster nothing.
+//! Queues writes until the replica *admits* them, which it does when it has capacity. An admitted write is *pending* until it is applied or fails. A write that is cancelled or expires before its admission costs the cluster nothing.
 //!
 //! ```text
 //!   handler ──> waiting in its lane ── the replica has capacity ──> pending in the replica ──> response
 //!                                  └── too late for its deadline ──> rejected
 //! ```
 //!
-//! Each kind of write has its own queue, called a *lane*. Within a lane, clients get equal shares
-//! of the bytes, by self-clocked fair queueing (Golestani, 1994).
+//! Each kind of write has its own queue, called a *lane*. Within a lane, clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994): each waiting client has a *finish tag*, which grows by the size of each of its writes, and the client with the lowest tag is served next.
 //!
 //! A write that would probably miss its deadline is rejected. Otherwise an overloaded cluster would
 //! spend its capacity on writes whose clients have given up. The estimate uses *rounds*: the times
@@ -22,13 +20,11 @@ use std::ops::{Index, IndexMut};
 
 use crate::replica::{BackpressureReason, WriteKind};
 
-/// Puts up to this size have their own lane, so that they do not queue behind large puts.
+/// Puts up to this size have their own queue, so that they do not wait behind large puts.
 const SMALL_BYTES: usize = 2 << 10;
-/// The minimum time that is assumed for a commit round. A shorter measurement is a poor predictor
-/// of the next round.
+/// The minimum time that is assumed for a commit round (from the admission of a write to its result). A shorter measurement is a poor predictor of the next round.
 const MIN_ROUND_MS: u64 = 10;
-/// A queue counts as a burst, rather than overload, until it has existed for this many commit
-/// rounds. Values that each fill the replication window commit only one per round.
+/// A queue counts as a burst, rather than overload, until it has been non-empty for the duration of this many commits. Even a few large values queue for that long, because values that each fill the replication window commit one at a time.
 const BURST_ROUNDS: u64 = 4;
 /// A commit round that takes this much longer than twice the median is attributed to a disk stall
 /// or an election.
@@ -67,7 +63,7 @@ impl WriteLane {
     }
 }
 
-/// Identifies a waiting or pending write within its lane, and holds its size.
+/// Identifies a write within its lane (the queue for its kind of write), from its arrival until it is applied or fails. Also holds its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteTicket {
     pub(crate) lane: WriteLane,
@@ -136,6 +132,7 @@ pub(crate) struct LaneQueue<T> {
     /// The time at which the queue last went from empty to non-empty.
     nonempty_since_ms: u64,
     last_number: u64,
+    /// The total size of the writes that are admitted, and not yet applied or failed.
     pending_bytes: usize,
     /// The pending write that is used to measure the current commit round, and the time of its
     /// admission.
@@ -146,7 +143,7 @@ pub(crate) struct LaneQueue<T> {
 }
 
 struct ClientWrites<T> {
-    /// The virtual time, in bytes, at which this client's oldest write is due.
+    /// The client's position in the fair order, in bytes: the lowest is served next. Each admitted write raises it by its size.
     finish_tag: u64,
     /// The client's waiting writes, by ticket number. The map is never empty.
     writes: BTreeMap<u64, (WriteTicket, T)>,
@@ -197,8 +194,7 @@ impl<T> LaneQueue<T> {
         queue.writes.insert(ticket.number, (ticket, write));
     }
 
-    /// Returns the next write in fair order without removing it, and advances the virtual time. Its
-    /// client stays first until a write is [admitted](Self::admit).
+    /// Returns the next write in fair order without removing it, and advances the virtual time from which newly arriving clients start. The write's client stays first until a write is [admitted](Self::admit).
     pub(crate) fn select_next(&mut self) -> Option<(IpAddr, WriteTicket, &T)> {
         debug_assert_eq!(
             self.finish_tags.len(),
@@ -254,7 +250,7 @@ impl<T> LaneQueue<T> {
         }
     }
 
-    /// Releases the bytes of a pending write. Returns its duration if it is the timed write.
+    /// Stops counting the bytes of a pending write. If it is the write that measures the current commit round, returns the time since its admission.
     fn release_ticket(&mut self, ticket: WriteTicket, now_ms: u64) -> Option<u64> {
         assert!(ticket.bytes <= self.pending_bytes, "only an admitted write finishes");
         self.pending_bytes -= ticket.bytes;
@@ -280,9 +276,7 @@ impl<T> LaneQueue<T> {
             self.timed_write.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms));
         let is_committing = self.rounds_ms[0].max(current_round_ms) <= 2 * round_ms + STALL_MS;
 
-        // A burst of large values can queue for a few rounds, and each write then needs one more
-        // round. An older queue indicates overload. A write with little time to spare would then
-        // often be late, so two rounds must be left.
+        // A burst of large values can queue for the duration of a few commits (rounds), and each write then needs one more round for its own commit. A queue that has been non-empty for longer indicates overload. A write with little time to spare would then often be late, so it must have two rounds left.
         let queue_ms =
             if self.has_waiting() { now_ms.saturating_sub(self.nonempty_since_ms) } else { 0 };
         let needed_rounds = if waited_ms.max(queue_ms) >= BURST_ROUNDS * round_ms { 2 } else { 1 };

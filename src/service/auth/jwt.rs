@@ -26,8 +26,10 @@ pub struct JwtKeys {
 pub struct JwtClaims {
     pub(in crate::service) name: UserNameHash,
     pub(in crate::service) revision: u64,
-    /// The start and the end of the token's validity, in Unix seconds.
-    valid_s: (u64, u64),
+    /// The start of the token's validity, in Unix seconds.
+    not_before_s: u64,
+    /// The time at which the token expires, in Unix seconds.
+    expires_s: u64,
 }
 
 /// The JSON payload of a token. JSON has only one number type, so `N` is `u64` when signing and
@@ -75,11 +77,12 @@ impl JwtKeys {
         let token =
             jsonwebtoken::decode(str::from_utf8(token).ok()?, &self.verifying, &self.validation);
         let JwtPayload::<f64> { username, revision, exp, nbf } = token.ok()?.claims;
-        let valid_s = (
-            nbf.map_or(0, |not_before| not_before as u64),
-            exp.map_or(u64::MAX, |expires| expires as u64),
-        );
-        Some(JwtClaims { name: UserNameHash::of(&username), revision: revision as u64, valid_s })
+        Some(JwtClaims {
+            name: UserNameHash::of(&username),
+            revision: revision as u64,
+            not_before_s: nbf.map_or(0, |not_before| not_before as u64),
+            expires_s: exp.map_or(u64::MAX, |expires| expires as u64),
+        })
     }
 
     /// Signs a token for the user `name`. This may take milliseconds.
@@ -101,7 +104,7 @@ impl JwtKeys {
 impl JwtClaims {
     /// Returns whether `unix_ms` lies within the token's period of validity.
     pub(in crate::service) fn is_valid_at(self, unix_ms: u64) -> bool {
-        (self.valid_s.0..self.valid_s.1).contains(&(unix_ms / 1000))
+        (self.not_before_s..self.expires_s).contains(&(unix_ms / 1000))
     }
 }
 

@@ -1,5 +1,4 @@
-//! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so a handler
-//! returns an [`AuthJob`], and the driver runs it on another thread.
+//! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so the handler of a call returns an [`AuthJob`], and the server runs it on another thread.
 //!
 //! A flood of wrong passwords therefore delays other logins, but not the calls of clients that have
 //! a token.

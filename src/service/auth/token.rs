@@ -50,7 +50,7 @@ pub enum CallerCredential {
     Malformed,
     /// The common name of a verified certificate.
     CertificateName(Arc<UserNameHash>),
-    /// The server makes the call itself, for a health page.
+    /// The server makes the call itself, for a health page such as `/readyz`.
     Server,
 }
 
@@ -93,6 +93,7 @@ impl CallerCredential {
     pub fn from_header(value: &[u8], jwt: Option<&JwtKeys>) -> CallerCredential {
         let mut bytes = [0; 48];
         let text = value.trim_prefix(b"Bearer ");
+        // A simple token has 40 bytes: three numbers and the MAC. Anything else may be a JWT.
         let Ok(40) = BASE64.decode_slice(text, &mut bytes) else {
             return jwt
                 .and_then(|jwt| jwt.verify(text))
@@ -178,6 +179,7 @@ impl AuthCache {
         was_valid: bool,
         now_ms: u64,
     ) -> Result<UserId, AuthError> {
+        // A token is invalid if it was issued before the current key was set. `since` is the version of the users and roles at that time.
         let key = auth.token_key().filter(|(_, since)| *since <= claims.version);
         let (key, _) = key.ok_or(AuthError::InvalidAuthToken)?;
 

@@ -1,9 +1,10 @@
-//! Admits a worker's batch of gets by running the checks of only its first get (`shards/gets.rs`).
+//! Serves a batch of gets (reads of one key each) by running the checks of only its first get.
 //!
-//! Only the first get opens a call and requests a read index. If anything unusual happens, the
-//! other gets become ordinary calls in the same state, so the rules for failures, rejections and
-//! records are implemented only once. These calls still share the read index, so cancelling one get
-//! costs the other gets no extra round trip.
+//! The *service* runs on the first executor (thread), and has the store. A *worker* is any other executor. A worker collects the gets of its connections that need the same checks, and sends them here as a *batch* (`shards/gets.rs`). Each key has an *owner*: the executor that looks it up, in its copy of a part of the keys.
+//!
+//! An *ordinary call* has its own entry in the service's table `calls`, and runs its own handler. To *open* a call is to create that entry. A batch saves this work: only its first get has a call, and requests a read index. The other gets then go directly to the owners of their keys.
+//!
+//! If anything unusual happens, the batch is *split*: the other gets become ordinary calls, in the state that the first has reached. So failures, rejections and *records* (the descriptions of calls for the logs and `mokv top`) are implemented only for ordinary calls. The calls of a split batch still share the first get's read index, so cancelling one get costs the other gets no extra round trip.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -21,75 +22,79 @@ use crate::store::ReadableKeys;
 /// The batches that wait for a read index, by the id of their first get.
 #[derive(Default)]
 pub(super) struct GetBatches {
-    /// The batches in which only the first get has a call. That call stays open for as long as its
-    /// batch is in this map.
-    unopened: BTreeMap<CallId, GetBatch>,
-    /// For each batch that was split into ordinary calls, the ids of all its gets but the first.
-    opened: BTreeMap<CallId, Vec<CallId>>,
+    /// The batches in which only the first get has a call. That call stays open for as long as its batch is in this map.
+    unsplit: BTreeMap<CallId, GetBatch>,
+    /// For each batch that was split into ordinary calls, the ids of all its gets but the first. The replica knows only the first get's id, so these ids are needed to pass its result to the other calls. The entry stays until that result arrives, even if all the calls end earlier.
+    split: BTreeMap<CallId, Vec<CallId>>,
 }
 
 impl GetBatches {
-    pub(super) fn has_gets(&self) -> bool {
-        !self.unopened.is_empty()
+    /// Returns whether any batch waits that was not split into ordinary calls.
+    ///
+    /// Split batches do not count. Their gets are tracked as ordinary calls, and their entries here may outlast those calls.
+    pub(super) fn has_unsplit(&self) -> bool {
+        !self.unsplit.is_empty()
     }
 }
 
 impl ClientService {
-    /// Handles a batch of gets from a worker: looks it up at once, waits for a read index, or
-    /// splits it into ordinary calls.
-    pub(super) fn open_batch(&mut self, batch: GetBatch, now_ms: u64) {
+    /// Handles a batch of gets from a worker. Passes the gets on to be looked up, makes the batch wait for a read index, or turns each get into an ordinary call.
+    pub(super) fn receive_batch(&mut self, batch: GetBatch, now_ms: u64) {
         let id = batch.first.id;
         let envelope = &batch.first.envelope;
+        // A lone get gains nothing from batching, and a rejection must end each get separately.
         if batch.rest.is_empty()
             || self.rejection_at_open(&envelope.head, envelope.request.method(), now_ms).is_some()
         {
             let rest = batch.rest.into_iter().flat_map(|(_, gets)| gets);
-            return self.open_each([batch.first].into_iter().chain(rest), now_ms);
+            return self.start_as_calls([batch.first].into_iter().chain(rest), now_ms);
         }
 
         self.calls.insert(id, ServiceCall::new(envelope.clone(), &self.shared.limits, now_ms));
-        match self.admit_first(id, now_ms) {
+        let checked = self.check_first_get(id, now_ms);
+
+        // The permission check can request a read index too, to catch up before it decides on the caller. The gets wait as a batch only if that check has passed, which sets `checked_version`.
+        let is_caller_checked = self.calls.expect_mut(id).state.caller.checked_version.is_some();
+        match checked {
             Ok(readable) if !self.needs_records(&batch, now_ms) => {
-                _ = self.dispatch_gets(batch, &readable, now_ms)
+                self.dispatch_gets(batch, &readable, now_ms);
             }
-            Err(Suspend::WaitForReadIndex)
-                if self.calls.expect_mut(id).state.caller.checked_version.is_some() =>
-            {
-                self.batches.unopened.insert(id, batch);
+            Err(Suspend::WaitForReadIndex) if is_caller_checked => {
+                self.batches.unsplit.insert(id, batch);
                 return self.suspend(id, Suspend::WaitForReadIndex, now_ms);
             }
-            _ => self.open_each(batch.rest.into_iter().flat_map(|(_, gets)| gets), now_ms),
+            _ => self.start_as_calls(batch.rest.into_iter().flat_map(|(_, gets)| gets), now_ms),
         }
+
+        // The first get always runs as an ordinary call.
         self.run(id, CallRunKind::Inline, now_ms);
     }
 
-    /// Continues the batch whose first get is `id`, if there is one, now that its read index is
-    /// reached. Returns the number of gets that are served without a call.
+    /// Continues the batch whose first get is `id`, if there is one, now that the store has reached its read index. Returns the number of gets that are served without a call of their own. The caller must still run the first get's call.
     pub(super) fn serve_batch(&mut self, id: CallId, now_ms: u64) -> usize {
-        let Some(batch) = self.batches.unopened.remove(&id) else { return 0 };
+        let Some(batch) = self.batches.unsplit.remove(&id) else { return 0 };
         self.calls.expect_mut(id).state.has_read_index = true;
 
         // The permissions may have changed during the wait.
-        match self.admit_first(id, now_ms) {
+        match self.check_first_get(id, now_ms) {
             Ok(readable) if !self.needs_records(&batch, now_ms) => {
                 self.dispatch_gets(batch, &readable, now_ms)
             }
             _ => {
-                self.open_waiting(batch);
+                self.split_batch(batch);
                 0
             }
         }
     }
 
-    /// Returns `calls`, for which the replica has a result, together with the other gets of their
-    /// batches. Opens a call for each of those gets.
+    /// Returns `calls`, for which the replica has reported a result, together with the other gets of their batches, which share that result. Each of those gets has an ordinary call afterwards.
     pub(super) fn expand_batches(&mut self, mut calls: Vec<CallId>) -> Vec<CallId> {
         let mut extra_calls = Vec::new();
         for id in &calls {
-            if let Some(batch) = self.batches.unopened.remove(id) {
-                self.open_waiting(batch);
+            if let Some(batch) = self.batches.unsplit.remove(id) {
+                self.split_batch(batch);
             }
-            extra_calls.extend(self.batches.opened.remove(id).unwrap_or_default());
+            extra_calls.extend(self.batches.split.remove(id).unwrap_or_default());
         }
         calls.append(&mut extra_calls);
         calls
@@ -98,12 +103,15 @@ impl ClientService {
     /// Splits the batches whose first gets have these ids into ordinary calls, so that each get can
     /// end on its own.
     pub(super) fn unbatch(&mut self, ids: impl RangeBounds<CallId>) {
-        let batches: Vec<_> = self.batches.unopened.extract_if(ids, |_, _| true).collect();
-        batches.into_iter().for_each(|(_, batch)| self.open_waiting(batch));
+        let batches: Vec<_> = self.batches.unsplit.extract_if(ids, |_, _| true).collect();
+        for (_, batch) in batches {
+            self.split_batch(batch);
+        }
     }
 
-    /// Splits the batch that contains `id`, so that this get can be closed. If `id` has no call,
-    /// its batch is unknown, so all batches of its executor are split.
+    /// Splits the batch that contains get `id` into ordinary calls, so that this get can be closed alone.
+    ///
+    /// Batches are indexed only by their first get, which has a call. If `id` has no call, it may be in any batch from its executor, so all of those are split.
     pub(super) fn unbatch_for(&mut self, id: CallId) {
         match self.calls.get_mut(id) {
             Some(_) => self.unbatch(id..=id),
@@ -111,26 +119,26 @@ impl ClientService {
         }
     }
 
-    /// Opens ordinary calls for the gets that a worker could not complete.
-    pub(super) fn reopen(&mut self, group: ShardGets, now_ms: u64) {
+    /// Runs as ordinary calls the gets that a worker has sent back, because the caller may not read the key or the worker has no memory for the value.
+    pub(super) fn run_returned_gets(&mut self, group: ShardGets, now_ms: u64) {
         for BatchedGet { id, envelope, .. } in group.gets {
             let mut call = ServiceCall::new(envelope, &self.shared.limits, group.opened_ms);
             call.state.has_read_index = group.has_read_index;
 
-            // With this wait, the time so far is recorded as time spent waiting for the quorum.
+            // The get has already waited since `opened_ms`. Time in `CallWait::Sleep` counts as waiting for the quorum, so the log of slow calls attributes that wait correctly.
             call.wait = CallWait::Sleep;
             self.calls.insert(id, call);
             self.run(id, CallRunKind::Inline, now_ms);
         }
     }
 
-    fn open_each(&mut self, gets: impl Iterator<Item = BatchedGet>, now_ms: u64) {
+    /// Starts each get as a new ordinary call, as if it had arrived alone.
+    fn start_as_calls(&mut self, gets: impl Iterator<Item = BatchedGet>, now_ms: u64) {
         gets.for_each(|get| self.open(get.id, get.envelope, now_ms));
     }
 
-    /// Opens a call for each get of the batch but the first. These calls share the first get's read
-    /// index and waiting time.
-    fn open_waiting(&mut self, batch: GetBatch) {
+    /// Creates an ordinary call for each get of a waiting batch but the first, without running it. These calls share the first get's read index and waiting time.
+    fn split_batch(&mut self, batch: GetBatch) {
         let mut ids = Vec::new();
         for BatchedGet { id, envelope, .. } in batch.rest.into_iter().flat_map(|(_, gets)| gets) {
             let call =
@@ -138,20 +146,20 @@ impl ClientService {
             self.calls.insert(id, call);
             ids.push(id);
         }
-        self.batches.opened.insert(batch.first.id, ids);
+        self.batches.split.insert(batch.first.id, ids);
     }
 
     /// Runs all checks of a batch's first get that precede the look-up of its key. Returns the key
     /// ranges that the caller may read.
-    fn admit_first(&mut self, id: CallId, now_ms: u64) -> HandlerResult<ReadableKeys> {
-        let ServiceCall { envelope, state: progress, .. } = self.calls.expect_mut(id);
+    fn check_first_get(&mut self, id: CallId, now_ms: u64) -> HandlerResult<ReadableKeys> {
+        let ServiceCall { envelope, state, .. } = self.calls.expect_mut(id);
         let ClientService { replica, watchers, shared, .. } = self;
         let cx = &mut HandlerContext {
             replica,
             watchers,
             shared,
             id,
-            state: progress,
+            state,
             has_time_slice: false,
             now_ms,
         };
@@ -161,7 +169,7 @@ impl ClientService {
         Ok(cx.permissions()?.readable())
     }
 
-    /// Returns whether each get needs its own record, for `mokv top` or for the log of slow calls.
+    /// Returns whether the gets of the batch must be recorded one by one, which needs ordinary calls. That is the case while `mokv top` counts calls, and if the batch has taken long enough for the log of slow calls.
     fn needs_records(&mut self, batch: &GetBatch, now_ms: u64) -> bool {
         let first = self.calls.expect_mut(batch.first.id);
         self.recorder.record_wait(first, now_ms);
@@ -170,8 +178,7 @@ impl ClientService {
         self.recorder.is_counting() || is_slow(longest, &self.shared.limits)
     }
 
-    /// Passes all gets but the first to the owners of their keys, to be looked up in the current
-    /// state of the store. Returns their number.
+    /// Passes all gets but the first to the executors that own their keys, to be looked up in the current state of the store. Returns the number of those gets.
     fn dispatch_gets(&mut self, batch: GetBatch, readable: &ReadableKeys, now_ms: u64) -> usize {
         let first = self.calls.expect_mut(batch.first.id);
         let opened_ms = first.opened_ms;

@@ -1,4 +1,4 @@
-//! Ends calls that their clients must continue on another member, for example during a shutdown.
+//! Ends calls that their clients must continue on another member, for example during a shutdown. This is called *draining* a call.
 //!
 //! A watch stream may first have to send final responses (`handlers/watch/drain.rs`). It gets a
 //! short grace period for them, so that a client that does not read delays neither the shutdown nor

@@ -1,4 +1,8 @@
-//! Admits a worker's group of writes (`shards/writes.rs`) without opening a call for each write.
+//! Proposes a group of small writes together, without the cost of an ordinary call for each write.
+//!
+//! The *service* runs on the first executor (thread), and owns the replica. A *worker* is any other executor. A worker collects the small writes of one client that need the same checks, and sends them here as a *group* (`shards/writes.rs`). An *ordinary call* has its own entry in the service's table `calls`, and runs its own handler. To *open* a call is to create that entry.
+//!
+//! Writes wait in a *lane*, which is the queue of one kind of write, until the replica has capacity and *admits* them. A lane serves its clients in a fair order, and a *ticket* gives a write's position among those of its client. A group is admitted in *parts*: runs of its writes that are proposed at once.
 //!
 //! ```text
 //!   group ── checks ──> waits in its lane ── one part at a time ──> replica ── results ──> worker
@@ -6,11 +10,7 @@
 //!              └───────────────┴──── anything unusual ─────────────────┴──> ordinary calls
 //! ```
 //!
-//! This module handles only the fast path. The writes become ordinary calls, in the state that they
-//! have reached, at a rejection, a failure, a cancellation, a near deadline, a large response or a
-//! call that must be recorded. So the rules for those cases are implemented only once. A waiting
-//! write keeps its position in the lane. A write that is already in the replica becomes a call that
-//! awaits its commit, and is submitted again only if that call retries.
+//! This module handles only the fast path. The writes become ordinary calls, in the state that they have reached, at a rejection, a failure, a cancellation, a near deadline or a large response, and if they must be *recorded* for a log or for `mokv top`. So the rules for those cases are implemented only once. A waiting write keeps its position in the lane. A write that is already in the replica becomes a call that awaits its commit, and is submitted again only if that call retries.
 //!
 //! The *template* is the call that the group's first write would have. It is not in the table of
 //! open calls. It holds the result of the caller's checks and the waiting times, which are copied
@@ -48,24 +48,24 @@ pub(super) struct GroupedWrites {
     waiting: BTreeMap<CallId, WaitingGroup>,
     /// The total size of the commands in the waiting groups.
     waiting_bytes: usize,
-    /// For each waiting write, the id of its group and its own ticket. The ticket keeps its
-    /// position in the lane if it becomes an ordinary call.
+    /// For each waiting write, the id of its group and a ticket of its own. With that ticket the write keeps its position in the queue if it becomes an ordinary call.
     tickets: CallSlots<(CallId, WriteTicket)>,
+    /// The writes that were passed to the replica, and wait for their commit.
     proposed: CallSlots<ProposedWrite>,
     /// The results that are not sent yet, by worker.
     results: Vec<Vec<WriteResult>>,
 }
 
-/// A group whose caller and permissions have been checked, with the template for its calls.
+/// A group of writes that is checked as a whole, and the template: the call from which its writes get their state if they become ordinary calls.
 struct CheckedGroup {
     group: Box<WriteGroup>,
     template: ServiceCall,
 }
 
-/// A group that waits in its lane for admission.
+/// A group that waits in its lane (the queue for its kind of write) until the replica has capacity.
 struct WaitingGroup {
     checked: Box<CheckedGroup>,
-    /// The group's position in the lane, just before the positions of its writes.
+    /// The group's position in the queue, just before the positions that are reserved for its writes.
     ticket: WriteTicket,
     /// The earliest time at which one of the group's writes may time out.
     timer_ms: u64,
@@ -73,7 +73,7 @@ struct WaitingGroup {
 
 /// A grouped write that was passed to the replica and waits for its commit.
 struct ProposedWrite {
-    /// The template call that is shared by the writes that were admitted together.
+    /// The call from which this write gets its state if it becomes an ordinary call. All writes that were proposed together share it.
     part: Rc<RefCell<ServiceCall>>,
     envelope: Arc<CallEnvelope>,
     ticket: WriteTicket,
@@ -84,7 +84,7 @@ struct ProposedWrite {
 impl ClientService {
     /// Handles a group from a worker: proposes as much as the replica admits, and queues the rest
     /// or turns it into ordinary calls.
-    pub(super) fn open_group(&mut self, group: Box<WriteGroup>, now_ms: u64) {
+    pub(super) fn receive_group(&mut self, group: Box<WriteGroup>, now_ms: u64) {
         debug_assert!(group.writes.len() >= 2, "a worker sends a lone write as an ordinary call");
 
         let template =
@@ -112,7 +112,7 @@ impl ClientService {
         }
     }
 
-    /// Admits the next part of a waiting group that has reached the front of its lane.
+    /// Proposes the next writes of a waiting group that has reached the front of its queue. If none can be proposed, turns them into ordinary calls.
     pub(super) fn continue_group(&mut self, id: CallId, now_ms: u64) {
         let mut waiting = self.groups.waiting.remove(&id).expect("a queued group waits");
         let template = &mut waiting.checked.template;
@@ -127,8 +127,7 @@ impl ClientService {
         }
     }
 
-    /// Returns whether the group can take the fast path: every write passes the checks that precede
-    /// its handler, and none needs a record.
+    /// Returns whether the group can take the fast path: every write passes the checks that precede its handler, and none must be recorded for the audit log or `mokv top`.
     fn check_group(
         &mut self,
         CheckedGroup { group, template }: &mut CheckedGroup,
@@ -147,15 +146,14 @@ impl ClientService {
             return false;
         }
 
-        // A member that has not caught up lets some writes through without checking them. Such
-        // writes must become ordinary calls.
+        // A member that has not caught up lets some writes pass without checking the caller, and leaves `checked_version` unset. Such writes must become ordinary calls.
         let is_checked = cx.state.caller.checked_version.is_some();
         let requests = group.writes.iter().map(|write| &write.envelope.request);
         is_checked
             && cx.permissions().is_ok_and(|permissions| guard::permits_all(requests, permissions))
     }
 
-    /// Puts a group into its lane, with a timer for the earliest deadline of its writes.
+    /// Puts a group into its lane (the queue for its kind of write), with a timer for the earliest deadline of its writes.
     fn queue_group(&mut self, mut checked: Box<CheckedGroup>, now_ms: u64) {
         let CheckedGroup { group, template } = &mut *checked;
         self.recorder.record_wait(template, now_ms);
@@ -179,8 +177,7 @@ impl ClientService {
         self.groups.waiting.insert(id, WaitingGroup { checked, ticket, timer_ms });
     }
 
-    /// Proposes as many of a group's first writes as the lane has capacity for. Returns false if no
-    /// write could be proposed, and the rest must become ordinary calls.
+    /// Proposes as many of a group's first writes as the replica has capacity for. Returns false if no write could be proposed, and the rest must become ordinary calls.
     fn propose_part(
         &mut self,
         CheckedGroup { group, template }: &mut CheckedGroup,
@@ -197,6 +194,7 @@ impl ClientService {
         let free_bytes = share_bytes.saturating_sub(self.writes[lane].pending_bytes());
         let max_bytes = free_bytes.clamp(1, MAX_PART_BYTES);
 
+        // With access control, each command in the log also holds the id of its user.
         let user = template.state.caller.user.ok().filter(|user| *user != UserId::NOBODY);
         let user_bytes = user.map_or(0, |user| size_of_val(&user));
         let part = Rc::new(RefCell::new(self.begin_commit(template, group.request_ms, now_ms)));
@@ -211,6 +209,7 @@ impl ClientService {
             len_bytes += write.len_bytes;
             ids.push(write.id);
 
+            // A write that has waited in the queue already counts as pending.
             if self.groups.tickets.take(write.id).is_none() {
                 self.pending_writes += 1;
             }
@@ -229,7 +228,7 @@ impl ClientService {
         true
     }
 
-    /// Returns the template call for a part of a group that is being proposed.
+    /// Returns a copy of `template` that waits for a commit. The writes that are now proposed together share it.
     fn begin_commit(
         &self,
         template: &mut ServiceCall,
@@ -245,9 +244,9 @@ impl ClientService {
         part
     }
 
-    /// Reserves the budgets for the next write of a group. Returns `None` if no write is left, or
-    /// if it would have to wait for a budget. `position` is the index of the write in the current
-    /// part.
+    /// Reserves the budgets for the next write of a group. Returns `None` if no write is left, or if it would have to wait for a budget. Only transactions need budgets, so other writes get `Some(None)`.
+    ///
+    /// `position` is the number of writes that are already in the part that is being proposed.
     fn reserve_for_next(
         &mut self,
         group: &WriteGroup,
@@ -282,9 +281,9 @@ impl ClientService {
 
 /// Completion: passes the results of the replica back to the workers.
 impl ClientService {
-    /// Keeps the result of a grouped write to send it to its worker, and returns `None`. If the
-    /// write is not grouped or cannot stay on the fast path, returns the result for its ordinary
-    /// call.
+    /// Keeps the result of a grouped write for the worker that has its connection, and returns `None`.
+    ///
+    /// Returns the result instead if an ordinary call must handle it. That is the case if the write is not grouped, has failed, has a large response, or must be recorded for a log or `mokv top`.
     pub(super) fn collect_for_worker(
         &mut self,
         id: CallId,
@@ -318,8 +317,7 @@ impl ClientService {
 
         self.groups.results.resize_with(self.layout.executors, Vec::new);
         let results = &mut self.groups.results[usize::from(id.executor)];
-        // Reserve space for the results of the other writes in the same part, which follow this
-        // one.
+        // Reserve space for the results of all writes that were proposed with this one, which arrive next. Each of those writes holds a reference to `part`.
         results.reserve(Rc::strong_count(&write.part));
         results.push(WriteResult { id, envelope: write.envelope, revision, effect });
         None
@@ -366,7 +364,7 @@ impl ClientService {
         self.calls.insert(id, call);
     }
 
-    /// Removes a group from its lane, and opens a call for each of its remaining writes.
+    /// Removes a waiting group from its queue, and runs each of its remaining writes as an ordinary call.
     fn dissolve(&mut self, id: CallId, waiting: WaitingGroup, now_ms: u64) {
         let CheckedGroup { group, template } = *waiting.checked;
         self.timers.remove(&(waiting.timer_ms, id));
@@ -379,8 +377,7 @@ impl ClientService {
             self.run(write.id, CallRunKind::Inline, now_ms);
         }
 
-        // Remove the group only after its writes are queued. Otherwise the client would lose its
-        // position in the fair order, and the lane's queue would seem new.
+        // The calls above have queued their writes again, and only now may the group leave the queue. If it left first, its client could be without a queued write for a moment, and would lose its turn among the clients. The queue could also become empty, which resets its age. An old queue is the sign of overload, so writes that will miss their deadlines would then be admitted instead of rejected.
         self.writes[waiting.ticket.lane].remove(template.state.client, waiting.ticket);
     }
 
@@ -394,8 +391,7 @@ impl ClientService {
         let mut call = template.new_sibling(envelope, &self.shared.limits);
         call.ticket = Some(ticket);
 
-        // The permissions of every write in a group were checked, so the call need not repeat that.
-        // This differs from a batch of gets.
+        // `new_sibling` marks the caller as unchecked. Undo that, because `check_group` has checked the permissions of every write in the group. (A batch of gets differs: only its first key is checked.)
         call.state.caller = template.state.caller;
         call
     }

@@ -1,8 +1,10 @@
 //! Runs the handlers of the open calls, and keeps track of what each call waits for.
 //!
-//! A handler runs at once when its call opens, gets its read index or is committed. After any other
-//! wait, the call joins the run queue and runs in a time slice ([`ClientService::run_next`]). The
-//! driver schedules those slices with the priority of client work.
+//! [`ClientService`] is a state machine without I/O. Its *driver*, which is the server or the simulator, passes it inputs and executes its [`ServiceAction`]s. It runs on the first executor (thread). The other executors are *workers*, which have client connections. Workers send gets in *batches* (`batches.rs`) and small writes in *groups* (`groups.rs`), most of which never get a call of their own here.
+//!
+//! A handler runs at once when its call opens, gets its read index or is committed. After any other wait, the call joins the run queue and runs in a *time slice*: a bounded amount of work, after which other calls run ([`ClientService::run_next`]). The driver schedules those slices with the priority of client work.
+//!
+//! A call may wait for a *budget*, which is a limited resource that clients share, such as memory for responses. A write also waits in its *lane*, the queue for its kind of write, until the replica has capacity. A *withdrawal* is a write that the service makes itself, to remove the key of a `Lock` or `Campaign` call that ended without the lock (`claims.rs`).
 
 mod batches;
 mod draining;
@@ -101,12 +103,14 @@ pub struct ClientService {
     batches: GetBatches,
     groups: GroupedWrites,
     draining: DrainingStreams,
+    /// The number of workers that have closed all their connections during a shutdown.
     drained_workers: usize,
     calls: CallSlots<ServiceCall>,
-    /// The calls that are ready to run. Budgets share this queue, so that they can add a call when
-    /// they grant its claim.
+    /// The calls that are ready to run. The queue is reference-counted, so that a budget can add a call when it grants the amount that the call waits for.
     run_queue: Rc<RefCell<CallRunQueue>>,
+    /// The time at which each wait of a call or a write group times out, earliest first.
     timers: BTreeSet<(u64, CallId)>,
+    /// The writes that wait until the replica has capacity.
     writes: WriteQueue<QueuedWrite>,
     /// The calls whose puts wait in `writes` while they hold some of a budget.
     waiting_with_budgets: BTreeSet<CallId>,
@@ -170,6 +174,7 @@ impl ClientService {
             (CallInput::Open(envelope), _) => self.open(id, envelope, now_ms),
             (CallInput::Rejected(rejected), _) => self.record_rejected_call(id, *rejected, now_ms),
             (CallInput::Messages(messages), Some(call)) if call.is_receiving => {
+                // An empty list is the client's last input. The flag then stays set, so that the transport is not asked for more messages.
                 call.is_receiving = messages.is_empty();
                 self.recorder.record_requests(call, &messages);
                 call.stream.as_mut().expect("only a stream receives").receive(messages);
@@ -177,9 +182,7 @@ impl ClientService {
             }
             (CallInput::Credit, Some(_)) => self.continue_stream(id, CallWait::Credit, now_ms),
             (CallInput::Drain, Some(_)) => self.drain_call(id, Error::ShuttingDown, now_ms),
-            // Closing is postponed in these waits. A proposed write or a running job keeps its
-            // budgets, because cancelling it would save no work. A call in the run queue keeps its
-            // slot, which bounds the length of that queue.
+            // In these waits the call is only marked, and ends when the wait does. A proposed write or a running job keeps its budgets, because cancelling it would save no work. A call in the run queue keeps its slot among the open calls, so that the limit on open calls also bounds the length of that queue.
             (CallInput::Close, Some(call))
                 if matches!(call.wait, CallWait::Commit | CallWait::Job | CallWait::TimeSlice) =>
             {
@@ -224,7 +227,7 @@ impl ClientService {
         for (id, applied) in writes {
             let Some(applied) = self.collect_for_worker(id, applied, now_ms) else { continue };
             let Some(call) = self.calls.get_mut(id) else {
-                // A write without a call may be the withdrawal of a claim on a lock.
+                // A write without a call may be the service's own removal of a key from a lock's queue.
                 self.shared.claims.get_mut().on_written(id);
                 continue;
             };
@@ -300,8 +303,7 @@ impl ClientService {
 
             call.state.permits = None;
             if call.wait == CallWait::Commit && failure != RequestFailure::OutcomeUnknown {
-                // The write had no effect, so run the handler again. The write then waits in its
-                // lane if the replica has no capacity.
+                // The write had no effect, so run the handler again. The write is then queued if the replica has no capacity.
                 self.resume(id, now_ms);
             } else {
                 self.wait(
@@ -331,7 +333,9 @@ impl ClientService {
             // Users or roles have changed. Wake the idle streams, so that their permissions are
             // checked again when they run.
             let ids: Vec<_> = self.calls.iter().map(|(id, _)| id).collect();
-            ids.into_iter().for_each(|id| self.wake(id, CallWait::Idle, now_ms));
+            for id in ids {
+                self.wake(id, CallWait::Idle, now_ms);
+            }
         }
 
         if self.must_scan() {
@@ -394,17 +398,13 @@ impl ClientService {
         }
     }
 
-    /// Begins a shutdown: reports the server as not ready, and transfers leadership. Calls are
-    /// still served until [`BenchStopReason`](crate::replica::CallInput::Stop), so that requests in
-    /// transit do not fail.
+    /// Begins a shutdown: reports the server as not ready, and transfers leadership. Calls are still served until the replica gets [`ReplicaInput::Stop`](crate::replica::ReplicaInput::Stop), so that requests in transit do not fail.
     pub fn drain(&mut self, now_ms: u64) {
         self.shared.draining_since_ms.get_or_insert(now_ms);
         self.shared.continue_shutdown(&mut self.replica, now_ms);
     }
 
-    /// Returns whether the driver should delay
-    /// [`BenchStopReason`](crate::replica::CallInput::Stop). `Lock` and `Campaign` calls that the
-    /// shutdown has ended must first remove their keys, which would otherwise block other clients.
+    /// Returns whether the driver should delay [`ReplicaInput::Stop`](crate::replica::ReplicaInput::Stop). `Lock` and `Campaign` calls that the shutdown has ended must first remove their keys, which would otherwise block other clients.
     #[must_use]
     pub fn is_withdrawing(&self, now_ms: u64) -> bool {
         self.has_withdrawals()
@@ -450,7 +450,7 @@ impl ClientService {
             && self.waiting_with_budgets.is_empty()
             && self.pending_writes == 0
             && self.writes.is_empty()
-            && !self.batches.has_gets()
+            && !self.batches.has_unsplit()
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
             && self.shared.offloaded.borrow().is_empty()
@@ -461,6 +461,7 @@ impl ClientService {
 
 /// The steps of a call.
 impl ClientService {
+    /// Adds a new call to the table of open calls, and then rejects it or runs its handler.
     fn open(&mut self, id: CallId, envelope: Arc<CallEnvelope>, now_ms: u64) {
         let rejection = self.rejection_at_open(&envelope.head, envelope.request.method(), now_ms);
         self.calls.insert(id, ServiceCall::new(envelope, &self.shared.limits, now_ms));
@@ -571,7 +572,7 @@ impl ClientService {
             stream: Some(stream), state, is_closed, result: saved_result, ..
         } = self.calls.expect_mut(id)
         {
-            // If an earlier attempt to end the call ran out of time, its result takes precedence.
+            // A stream that needs several time slices to free its state gets here several times. The result of the first time is the one to report.
             result = saved_result.take().map_or(result, |saved_result| *saved_result);
             let ClientService { replica, watchers, shared, .. } = self;
             let cx = &mut HandlerContext {
@@ -609,6 +610,7 @@ impl ClientService {
         self.actions.push_back(ServiceAction::Output(id, output));
     }
 
+    /// Returns whether the store has new events that may wake a watcher.
     fn must_scan(&self) -> bool {
         self.watchers.must_scan(self.replica.store()) && self.replica.has_caught_up()
     }

@@ -23,8 +23,7 @@ const DEADLINE_DIVISOR: u64 = 10;
 const DELAY_PERIOD_MS: u64 = 30_000;
 
 impl ClientService {
-    /// Returns the error for a call that must not be opened now. Ordinary reads and writes pass
-    /// here, because the replica rejects them itself.
+    /// Returns the error with which a new call must be rejected at once, if any. An outage rejects only long-lived streams and calls with etcd's `hasleader` option here. The replica itself rejects other reads and writes.
     pub(super) fn rejection_at_open(
         &mut self,
         head: &CallHead,
@@ -66,8 +65,7 @@ impl ClientService {
         self.fail(id, failure, error, now_ms);
     }
 
-    /// Ends the calls that the replica has rejected so that their clients try another member. Some
-    /// are delayed and tried once more first.
+    /// Ends the calls that the replica has rejected, with an error that makes their clients try another member. Some calls are first delayed and tried once more: see `rejection_due_ms`.
     pub(super) fn on_rejected(&mut self, calls: Vec<CallId>, reason: NotReadyReason, now_ms: u64) {
         for id in self.expand_batches(calls) {
             self.ungroup(id, now_ms);
@@ -152,8 +150,7 @@ impl ClientService {
         }
     }
 
-    /// Returns the calls that match `must_end`. Batched gets are turned into calls first, so that
-    /// they are included.
+    /// Returns the calls that match `must_end`. Gets that wait in a batch have no call of their own, so they get one first.
     fn find_calls(&mut self, must_end: impl Fn(&ServiceCall) -> bool) -> Vec<CallId> {
         self.unbatch(..);
         self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect()

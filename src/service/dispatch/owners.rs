@@ -1,11 +1,10 @@
-//! Sends key changes and gets to the workers that own the keys' shards.
+//! Sends key changes and gets to the workers that own those keys.
 //!
-//! Waking a worker costs more than a put. So changes wait in a backlog until gets need them, until
-//! the backlog is full, or for at most a second. A large revision is sent in several chunks while
-//! it is being applied.
+//! The *service* runs on the first executor (thread), and has the whole store. A *worker* is any other executor. Each worker keeps a *shard*, which is a copy of the current versions of some keys, and is the *owner* of those keys. It looks up the gets (reads of one key) for them, which saves the service that work.
 //!
-//! The service has all keys, so it looks gets up itself if their owner is behind or has only a part
-//! of a revision. It also does so if the gets are too few to be worth waking the owner.
+//! Waking a worker costs more than a put. So the changes for an owner wait in its *backlog*, and are *published* (sent) when gets need them, when the backlog is full, or after at most a second. A large revision is sent in several chunks while it is being applied.
+//!
+//! The service looks gets up itself if their owner is behind or has only a part of a revision. It also does so if the gets are too few to be worth waking the owner.
 
 use std::collections::VecDeque;
 
@@ -17,11 +16,9 @@ use crate::service::shards::messages::ExecutorMessage;
 use crate::store::Version;
 use crate::types::Revision;
 
-/// The maximum time for which a change waits in a backlog. Until it is sent, the shard keeps the
-/// replaced value in memory.
+/// The maximum time for which a change waits to be sent to the worker that has a copy of its key. Until then, that copy keeps the replaced value in memory.
 const PUBLISH_MS: u64 = 1_000;
-/// A backlog is sent once the memory that it pins reaches
-/// [`shard_bytes`](crate::service::ClientLimits::shard_bytes) divided by this number.
+/// The unsent changes for a worker are sent once the memory that they keep allocated reaches [`shard_bytes`](crate::service::ClientLimits::shard_bytes) divided by this number.
 const PINNED_DIVISOR: usize = 4;
 /// An owner counts as behind if its unprocessed changes and gets amount to more than this many time
 /// slices of work.
@@ -31,13 +28,14 @@ const MAX_LAG_SLICES: usize = 8;
 pub(super) struct ShardOwners {
     /// The owners, indexed by executor. The entry of the service's own executor stays empty.
     all: Vec<ShardOwner>,
-    /// The time at which all backlogs are published.
+    /// The time at which all unsent changes are sent, or `u64::MAX` if none are due.
     pub(super) publish_at_ms: u64,
 }
 
 #[derive(Default)]
 struct ShardOwner {
     executor: usize,
+    /// The changes of this owner's keys that were not sent to it yet.
     backlog: Vec<Version>,
     /// The memory of the backlog, and of the versions that it replaces.
     pinned_bytes: usize,
@@ -85,7 +83,7 @@ impl ClientService {
         !self.owners.all[worker].backlog.is_empty()
     }
 
-    /// Moves the store's changes to the backlogs, and publishes those that are full.
+    /// Moves the store's latest changes to the backlogs of their keys' owners, and sends the backlogs that are full.
     pub(super) fn collect_changes(&mut self, now_ms: u64) {
         let Some(changes) = self.replica.reader().take_changes() else { return };
         let ShardOwners { all, publish_at_ms } = &mut self.owners;
@@ -121,7 +119,7 @@ impl ClientService {
         *publish_at_ms = (*publish_at_ms).min(now_ms + PUBLISH_MS);
     }
 
-    /// Publishes all backlogs once the oldest change is due.
+    /// Sends all workers their unsent changes once the oldest change is due.
     pub(super) fn tick_owners(&mut self, now_ms: u64) {
         if now_ms >= self.owners.publish_at_ms {
             self.owners.publish_at_ms = u64::MAX;
@@ -139,6 +137,7 @@ impl ClientService {
         let owner = &mut self.owners.all[executor];
         let is_small = group.gets.len() <= limits.small_group_gets;
         let is_behind = owner.unprocessed_keys > MAX_LAG_SLICES * limits.keys_per_slice;
+        // The owner's changes include the start of a large revision that the store is still applying. Gets must not see that part.
         let is_within_revision = owner.last_revision > store.revision();
 
         if executor == SERVICE_EXECUTOR || is_small || is_behind || is_within_revision {

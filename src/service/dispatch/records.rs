@@ -1,5 +1,8 @@
-//! Collects the [record](crate::service::record) of each call, and passes it to the logs and to the
-//! counters of `mokv top`.
+//! Builds the [record](crate::service::record) of each call, and passes it to the logs and to the counters of `mokv top`.
+//!
+//! A *record* describes an ended call: its caller, its subject (the keys or names that it used), its outcome, and where its time went. There are logs of slow calls, of administrative changes and failed logins, and an optional audit log. `mokv top` is the command that shows which clients and keys cause the load.
+//!
+//! A write that will be logged gets a *draft* of its record when it is proposed. The rest is filled in when the call ends.
 
 use std::net::SocketAddr;
 
@@ -45,8 +48,7 @@ pub(super) struct CallRecorder {
 }
 
 impl CallRecorder {
-    /// Returns whether calls are being counted for `mokv top`. Gets and writes must then be
-    /// ordinary calls, so that each is counted.
+    /// Returns whether calls are being counted for `mokv top`. Gets and writes must then run as separate calls and not in batches, so that each is counted.
     pub(super) fn is_counting(&self) -> bool {
         self.counters.is_some()
     }
@@ -61,7 +63,7 @@ impl CallRecorder {
         self.behind_since_ms = is_behind.then_some(now_ms);
     }
 
-    /// Adds the time since the call's current wait began to the matching part of its times.
+    /// Adds the time since the call's current wait began to the field of its [`CallTimes`] that matches the kind of wait.
     pub(super) fn record_wait(
         &self,
         ServiceCall { trace, wait, .. }: &mut ServiceCall,
@@ -82,8 +84,7 @@ impl CallRecorder {
         let times = &mut trace.times;
         match wait {
             CallWait::ReadIndex | CallWait::Commit => {
-                // The part of the wait in which apply was behind is attributed to the store, and
-                // the rest to the quorum.
+                // The time in which committed entries waited to be applied is attributed to the store, and the rest of the wait to the quorum.
                 add(&mut times.store_ms, store_ms.min(waited_ms));
                 add(&mut times.quorum_ms, waited_ms.saturating_sub(store_ms));
             }
@@ -99,6 +100,7 @@ impl CallRecorder {
     /// Counts the bytes of a response that is sent while its call stays open.
     pub(super) fn record_response(&mut self, call: &mut ServiceCall, bytes: usize) {
         call.trace.response_bytes += bytes as u64;
+        // The amounts are calls, bytes, milliseconds and errors.
         self.count(call, [0.0, bytes as f64, 0.0, 0.0]);
     }
 
@@ -107,6 +109,7 @@ impl CallRecorder {
         call.trace.has_requests |= !requests.is_empty();
         let (Some(counters), Some(sample)) = (&mut self.counters, sample(call)) else { return };
         for request in requests {
+            // The amounts are calls, bytes, milliseconds and errors.
             counters.add(sample, request, CallLoad([1.0, request.len_bytes() as f64, 0.0, 0.0]));
         }
     }
@@ -119,9 +122,11 @@ impl CallRecorder {
         last_bytes: u64,
         took_ms: u64,
     ) {
+        // Cancelling is the normal way to end a call such as a watch, so that is no error.
         let is_error = outcome != CallOutcome::Ok
             && (outcome != CallOutcome::Cancelled || !call.method().is_endless());
         let bytes = u64::from(call.envelope.head.request_bytes) + last_bytes;
+        // If a stream had requests, each of them was already counted as a call.
         let calls = u64::from(!call.trace.has_requests);
         self.count(call, [calls, bytes, took_ms, is_error.into()].map(|amount| amount as f64));
     }
@@ -137,6 +142,7 @@ impl CallRecorder {
         }
     }
 
+    /// Returns the total time up to `now_ms` for which committed entries have waited to be applied.
     fn behind_ms(&self, now_ms: u64) -> u64 {
         self.behind_ms + self.behind_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
     }
@@ -172,6 +178,7 @@ impl ClientService {
         (head, method, error): (CallHead, Method, Error),
         now_ms: u64,
     ) {
+        // The transport passes on no request, but a call needs one. Use an empty request, and record no keys for it.
         let request =
             method.decode(Bytes::new(), self.shared.limits.txn).expect("all fields are optional");
         let mut call = ServiceCall::new(
@@ -194,6 +201,7 @@ impl ClientService {
     pub(super) fn record_rejected_watches(&mut self, id: CallId) {
         for (filter, error) in std::mem::take(self.shared.rejected_watches.get_mut()) {
             let call = self.calls.expect_mut(id);
+            // The amounts are calls, bytes, milliseconds and errors.
             self.recorder.count(call, [0.0, 0.0, 0.0, 1.0]);
             if let Error::Overloaded(_) = error {
                 self.actions
@@ -242,7 +250,7 @@ impl ClientService {
         }
     }
 
-    /// Records a call that ends with this result.
+    /// Counts an ending call for `mokv top`, and passes its record to each log that it belongs in: slow calls, administrative changes, failed logins and the audit log.
     pub(super) fn record_end(
         &mut self,
         id: CallId,
@@ -281,9 +289,7 @@ impl ClientService {
             {
                 record.subject.facts.push(("user", login.name.clone()));
             }
-            // A name that matches no user may contain a password, so it is truncated. A change that
-            // may have been executed is exempt, because it may have just added or deleted that
-            // user.
+            // A name that matches no user may be a password typed in the wrong place, so it is truncated. A change that may have been executed is exempt, because it may have just added or deleted that user.
             if !may_have_changed {
                 record.subject.truncate_unknown_users(auth);
             }
@@ -311,8 +317,7 @@ impl ClientService {
         }
     }
 
-    /// Logs the slow calls and suppressed watches that are due, starts or stops the counters for
-    /// `mokv top`, and passes this member's report to the replica.
+    /// Logs the slow calls and the summary of rate-limited compacted watches, if they are due. Also starts or stops the counters for `mokv top`, and passes their report to the replica.
     pub(super) fn tick_records(&mut self, now_ms: u64) {
         if self.recorder.slow.is_due(now_ms) {
             let lines = self.recorder.slow.take(now_ms).into_iter();
@@ -338,8 +343,7 @@ impl ClientService {
             self.replica.set_usage(
                 v1::TopResponse { watches, watch_count, ..report }.encode_to_vec().into(),
             );
-            // Recall the offloaded watch streams, so that the next report includes their progress
-            // and the bytes that they have sent.
+            // Take back the watch streams that other executors serve, so that the next report includes their progress and the bytes that they have sent.
             self.recall_all(now_ms);
         }
     }
@@ -379,6 +383,7 @@ fn has_latency(method: Method) -> bool {
     !method.is_endless() && !matches!(method, Method::Snapshot | Method::Overview | Method::Top)
 }
 
+/// Returns the caller and the method of a call for `mokv top`, or `None` if the call has no client identity.
 fn sample(call: &ServiceCall) -> Option<CallSample<'_>> {
     let source = call.envelope.head.identity.as_ref()?;
     let user = call.state.caller.user.unwrap_or(UserId::NOBODY);

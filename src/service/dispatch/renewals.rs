@@ -1,4 +1,6 @@
-//! Continues the streams whose renewals are [deferred](crate::service::admission::renewals).
+//! Proposes the lease renewals that were [deferred](crate::service::admission::renewals): held back briefly, so that many renewals share one commit.
+//!
+//! A deferred renewal waits in its `LeaseKeepAlive` stream. To *release* the renewals is to run those streams again, which then propose them.
 
 use super::ClientService;
 use crate::service::call::CallWait;

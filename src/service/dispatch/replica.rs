@@ -1,5 +1,6 @@
-//! Passes inputs to the replica, which the service owns, and passes the replica's results to the
-//! waiting calls.
+//! Passes inputs to the replica, and passes the replica's results to the waiting calls.
+//!
+//! The *replica* is the state machine for Raft, the store and the membership. The service, which runs the calls of clients, owns it. So the *driver* (the server or the simulator, which does all I/O) reaches the replica through these methods. After the replica has run, `collect_changes` gathers the changed keys for the other executors, which keep copies of them.
 
 use bytes::Bytes;
 

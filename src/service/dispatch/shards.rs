@@ -1,4 +1,8 @@
 //! Handles the messages that workers send to the service, and offloads watch streams to workers.
+//!
+//! The *service* runs on the first executor (thread), and has the store. A *worker* is any other executor, and has some of the client connections.
+//!
+//! A busy watch stream is *offloaded* to the worker that has its connection. The service then *relays* all events to that worker, which builds the stream's responses. The worker returns the stream when the service *recalls* it, or when it cannot handle the stream itself (`offload.rs`). Events are relayed only after the *scan* has seen them: the pass over the store's events that wakes the watchers (`watchers.rs`).
 
 use std::sync::Arc;
 
@@ -13,7 +17,7 @@ use crate::service::shards::messages::ExecutorMessage;
 use crate::store::PREFETCH_KEYS;
 
 impl ClientService {
-    /// Handles messages from a worker.
+    /// Handles messages from a worker. Before each chunk of messages, loads the keys that they will look up into the CPU cache.
     pub fn receive(&mut self, messages: Vec<ExecutorMessage>, now_ms: u64) {
         let mut messages = messages.into_iter();
         while messages.len() > 0 {
@@ -26,9 +30,9 @@ impl ClientService {
     fn handle(&mut self, message: ExecutorMessage, now_ms: u64) {
         match message {
             ExecutorMessage::Input(id, input) => self.input(id, input, now_ms),
-            ExecutorMessage::Gets(batch) => self.open_batch(batch, now_ms),
-            ExecutorMessage::Writes(group) => self.open_group(group, now_ms),
-            ExecutorMessage::Reopen(group) => self.reopen(group, now_ms),
+            ExecutorMessage::Gets(batch) => self.receive_batch(batch, now_ms),
+            ExecutorMessage::Writes(group) => self.receive_group(group, now_ms),
+            ExecutorMessage::Reopen(group) => self.run_returned_gets(group, now_ms),
             ExecutorMessage::Processed { owner, keys } => self.owners.record_processed(owner, keys),
             ExecutorMessage::Return(id, returned) => self.on_stream_returned(id, returned, now_ms),
             ExecutorMessage::RelayProgress(report) => {
@@ -74,12 +78,14 @@ impl ClientService {
             .push_back(ServiceAction::Send(id.executor.into(), ExecutorMessage::Recall(id)));
     }
 
+    /// Asks the workers to return all offloaded watch streams. Changing a stream's wait sends the request.
     pub(super) fn recall_all(&mut self, now_ms: u64) {
         for id in self.shared.offloaded.get_mut().offloaded() {
             self.wait(id, CallWait::Recall, None, now_ms);
         }
     }
 
+    /// Takes a watch stream back from its worker, unless its call has ended. The stream runs again once its client has taken the worker's last response.
     fn on_stream_returned(&mut self, id: CallId, returned: ReturnedStream, now_ms: u64) {
         if self
             .calls
@@ -95,13 +101,13 @@ impl ClientService {
         }
     }
 
+    /// Returns whether there are new events for the workers that have offloaded watch streams.
     pub(super) fn must_relay(&self) -> bool {
         let next = self.shared.offloaded.borrow().next_revision();
         next.is_some_and(|next| next <= self.watchers.scanned()) && self.replica.has_caught_up()
     }
 
-    /// Sends the next scanned events to the workers that have offloaded streams. Recalls all
-    /// streams instead if the next revision is too large or no longer available.
+    /// Sends the next events to the workers that have offloaded watch streams. If the next revision is too large or no longer in the store, recalls all streams instead, because only the service handles those cases.
     pub(super) fn relay_events(&mut self, now_ms: u64) {
         let offloaded = self.shared.offloaded.get_mut();
         let read =
@@ -117,7 +123,7 @@ impl ClientService {
     }
 }
 
-/// Returns the key that the admission of a transaction will probably look up.
+/// Returns the key that will probably be looked up to estimate the cost of a transaction, if `message` starts one.
 fn estimated_key(message: &ExecutorMessage) -> Option<&[u8]> {
     let ExecutorMessage::Input(_, CallInput::Open(envelope)) = message else { return None };
     let Request::Txn(txn) = &envelope.request else { return None };

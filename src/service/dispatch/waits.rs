@@ -1,4 +1,12 @@
 //! Begins and ends the waits of calls, and handles their timers.
+//!
+//! A handler that cannot finish returns a [`Suspend`], and its call then waits for one event, which a [`CallWait`] names. Every change of that state goes through `wait`.
+//!
+//! - A *time slice* is a bounded run of one call. Calls take turns for it in the run queue.
+//! - A *budget* is a limited resource that clients share, and a *permit* is the amount of it that a call holds.
+//! - A write waits in a *lane*, the queue for its kind of write. It has a *ticket* from then until it is applied.
+//! - A *write group* is a set of small writes that wait together, and have no calls (`groups.rs`).
+//! - A watch stream is *offloaded* while a *worker* (another executor) sends its events. To *recall* the stream is to ask for it back.
 
 use std::rc::Rc;
 
@@ -26,9 +34,7 @@ impl ClientService {
             Suspend::WaitForBudget(resource, amount) => {
                 let state = &mut self.calls.expect_mut(id).state;
                 let CallState { client, give_up_ms, .. } = *state;
-                // An earlier run may hold response memory, which comes last in the order of
-                // budgets. Release it, because waiting for an earlier budget while holding it could
-                // deadlock.
+                // Calls acquire budgets in a fixed order, in which response memory comes last. An earlier run of this call may already hold some. Release it, because waiting for an earlier budget while holding it could deadlock.
                 state.permit(BudgetKind::ResponseBytes, &self.shared).charge(0);
                 let run_queue = Rc::clone(&self.run_queue);
                 let granted = move || run_queue.borrow_mut().push(client, id);
@@ -47,8 +53,7 @@ impl ClientService {
         }
     }
 
-    /// Handles the expired timer of a call or of a waiting write group. A group is split into
-    /// ordinary calls, which get their own timers.
+    /// Handles the expired timer of a call, or of a group of writes that wait together and have no calls. Each write of such a group becomes a call with its own timer.
     pub(super) fn on_timer(&mut self, id: CallId, now_ms: u64) {
         let Some(call) = self.calls.get_mut(id) else { return self.ungroup(id, now_ms) };
 
@@ -100,8 +105,7 @@ impl ClientService {
         }
     }
 
-    /// Resumes a stream after an input from its client, if the stream is in the wait `from`. An
-    /// offloaded stream is recalled instead.
+    /// Resumes a stream after an input from its client, if the stream is in the wait `from`. If another executor is sending the stream's events, asks for the stream back instead.
     pub(super) fn continue_stream(&mut self, id: CallId, from: CallWait, now_ms: u64) {
         if self.refresh_if_waiting(id, from, now_ms) {
             self.resume(id, now_ms);
@@ -110,8 +114,7 @@ impl ClientService {
         }
     }
 
-    /// Queues a stream for its next time slice if it is in the wait `from`. An offloaded stream
-    /// counts as idle, but is first recalled from its worker.
+    /// Queues a stream for its next time slice if it is in the wait `from`. A stream whose events another executor sends counts as idle, but must first be returned by that executor.
     pub(super) fn wake(&mut self, id: CallId, from: CallWait, now_ms: u64) {
         if self.refresh_if_waiting(id, from, now_ms) {
             self.wait(id, CallWait::TimeSlice, None, now_ms);
@@ -152,8 +155,7 @@ impl ClientService {
             self.pending_writes += 1;
         }
 
-        // A write that still has its ticket was not applied: it leaves its lane, or stops counting
-        // as pending.
+        // Applying a write takes its ticket, so a write that still has one was not applied. If it was queued, remove it from the queue. If it was proposed, record its failure.
         if let Some(ticket) = call.ticket.take() {
             let queue = &mut self.writes[ticket.lane];
             if before == CallWait::Admission {

@@ -1,8 +1,9 @@
 //! Passes the writes of calls to the replica when it [admits](crate::replica::Replica::admit_write)
 //! them.
 //!
-//! A write waits in its lane (`admission/writes.rs`), whatever the reason for the wait. The lanes
-//! are polled whenever the replica has advanced, because only that can free capacity.
+//! The replica admits a write if it has capacity for it. Until then the write waits in its *lane*, the queue for its kind of write (`admission/writes.rs`), whatever the reason for the wait. Its *ticket* holds its position and its size. A lane also holds *groups*: small writes of one client that wait together (`groups.rs`). The lanes are polled whenever the replica has advanced, because only that can free capacity.
+//!
+//! A waiting write may hold a part of a *budget*, such as the memory for its response. It *suspends* that part, which returns it temporarily, if it could otherwise block a delete.
 
 use super::ClientService;
 use crate::replica::{BackpressureReason, RequestFailure, WriteKind};
@@ -12,11 +13,10 @@ use crate::service::call_id::CallId;
 use crate::service::context::CallWrite;
 use crate::service::error::OverloadCause;
 
-/// A larger write is counted as this size, so that several such writes fit into the largest
-/// replication window.
+/// A larger write counts as only this size against the replica's capacity. Otherwise a few large writes would fill even the largest replication window (the bytes that may be in flight to a follower).
 const MAX_COUNTED_BYTES: usize = 1 << 20;
 
-/// An entry in the queue of a lane: a single write, or a group of writes.
+/// An entry in the queue of waiting writes: a single write, or a group of writes that wait together.
 pub(super) enum QueuedWrite {
     Write(CallId, CallWrite),
     /// The group with this id (`groups.rs`).
@@ -30,7 +30,7 @@ impl ClientService {
         let (kind, bytes) = call.envelope.classify_write(&write);
         let lane = WriteLane::of(kind, bytes);
 
-        // A write that has already waited as part of a group keeps its position in the lane.
+        // A write that has already waited as part of a group of writes keeps its position in the queue.
         let ticket = match call.ticket {
             Some(kept) if call.wait == CallWait::Admission && kept.lane == lane => kept,
             _ => self.writes[lane].new_ticket(0),
@@ -56,8 +56,7 @@ impl ClientService {
     pub(super) fn admit_waiting(&mut self, now_ms: u64) -> bool {
         let mut has_admitted = false;
 
-        // Serve the lanes round-robin. Otherwise small puts would take all memory that becomes
-        // free, and starve large ones.
+        // Take turns among the queues for the different kinds of write. Otherwise small puts would take all memory that becomes free, and starve large ones.
         let mut blocked_lanes = 0;
         while blocked_lanes < WriteLane::COUNT {
             let lane = self.writes.next_lane();
@@ -72,8 +71,7 @@ impl ClientService {
         has_admitted
     }
 
-    /// Admits the next write of a lane in fair order. If the next entry is a group, admits a part
-    /// of it.
+    /// Admits the next write from the queue `lane`, in the fair order of its clients. If the next entry is a group of writes, admits the first of them.
     fn admit_next(&mut self, lane: WriteLane, now_ms: u64) {
         let (client, ticket, queued) = self.writes[lane].select_next().expect("a write waits");
         if let QueuedWrite::Group(id) = *queued {
@@ -86,8 +84,7 @@ impl ClientService {
         self.admit_write(id, ticket, write, now_ms);
     }
 
-    /// Returns whether the replica admits the next write of a lane. If not, stores the reason in
-    /// the lane, and may suspend the budgets of waiting puts.
+    /// Returns whether the replica has capacity for the next write of the queue `lane`. If not, stores the reason in that queue, and may make the waiting puts return their budgets temporarily.
     pub(super) fn poll_capacity(&mut self, lane: WriteLane, now_ms: u64) -> bool {
         let queue = &mut self.writes[lane];
         let Err(reason) = self.replica.admit_write(lane.kind(), queue.pending_bytes(), now_ms)
@@ -96,8 +93,7 @@ impl ClientService {
         };
         queue.reason = reason;
 
-        // Only a delete may be able to free the space. It must not wait for budgets that the
-        // blocked puts hold, so they release them.
+        // Puts are blocked for lack of memory or disk space, and it may take a delete to free some. That delete could in turn wait for a budget that the blocked puts hold, so they return their budgets for now.
         if matches!(reason, BackpressureReason::Memory | BackpressureReason::Snapshot) {
             while let Some(id) = self.waiting_with_budgets.pop_first() {
                 self.calls.expect_mut(id).state.suspend_permits();
@@ -141,14 +137,12 @@ impl ClientService {
             && queue.is_too_late(waited_ms, timeout_ms.saturating_sub(open_ms), now_ms)
     }
 
-    /// Proposes a write that has reached the front of its lane, unless it would probably miss its
-    /// client's deadline.
+    /// Proposes a write that has reached the front of its queue, unless it would probably miss its client's deadline.
     fn admit_write(&mut self, id: CallId, ticket: WriteTicket, write: CallWrite, now_ms: u64) {
         let call = self.calls.get(id).expect("the call is open");
         let head = &call.envelope.head;
         if self.is_too_late(ticket.lane, call, head.timeout_ms, head.request_ms, now_ms) {
-            // Report a backlog whatever the write has waited for, because this rejection is based
-            // on the duration of commits.
+            // Always report a backlog, even if the write waited for memory or a snapshot, because the prediction of a missed deadline is based on the duration of commits.
             return self.fail(
                 id,
                 RequestFailure::Overloaded,
@@ -157,8 +151,7 @@ impl ClientService {
             );
         }
 
-        // The call may have suspended its budgets while it waited. If other calls have taken them,
-        // run its handler again so that it queues for them.
+        // The call may have returned its budgets temporarily while it waited. If other calls have taken them, run its handler again, which then waits for them.
         let call = self.calls.expect_mut(id);
         if !call.state.resume_permits() {
             call.state.permits = None;

@@ -452,13 +452,15 @@ impl Error {
     /// Returns whether the call took effect.
     #[must_use]
     pub fn outcome(&self) -> WriteOutcome {
-        self.properties().1
+        let (_, outcome, _, _) = self.properties();
+        outcome
     }
 
     /// Returns the class of the failure.
     #[must_use]
     pub fn code(&self) -> GrpcCode {
-        self.properties().0
+        let (code, ..) = self.properties();
+        code
     }
 
     /// Returns the cause as a fixed identifier for programs. It never contains text from the

@@ -1,5 +1,6 @@
-//! Handles `mokv.v1.Admin`: member status, member removal, leadership transfer, and finalizing an
-//! upgrade.
+//! Handles `mokv.v1.Admin`: member status, member removal, leadership transfer, and finalizing an upgrade.
+//!
+//! *Finalizing* raises the store to the latest format, after which members of an older release cannot run. An operation that takes a while returns a [`CallStream`], which the service runs again after each [`Suspend::Sleep`] until it gives its single response.
 
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
@@ -28,8 +29,7 @@ pub(crate) fn status(
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
 
-    // Released clients match the end of the not-ready text, so the advice must come before the
-    // reason.
+    // `unready` holds the advice, if any, and then the reason. Released clients recognize the reason by the end of that text, so it must come last.
     let not_ready = cx.shared.not_ready_reason(cx.replica);
     let note = cx.replica.advice();
     let preface = note.as_ref().map_or_default(|text| format!("{text}; "));
@@ -124,8 +124,7 @@ pub(crate) fn remove(
     request: &v1::RemoveRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<v1::RemoveRequest, v1::RemoveResponse>> {
-    // A server that lost its disk rejoins with the name of its dead member entry. If two members
-    // have the name, remove the dead one.
+    // A server that lost its disk rejoins as a new member with the same name, while its dead predecessor is still listed. If two members have the name, remove the dead one.
     let member =
         members_named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
     let member = Some(member.ok_or_else(|| Error::NoSuchMember(request.name.clone()))?);

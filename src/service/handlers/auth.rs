@@ -1,5 +1,6 @@
-//! Handles `etcdserverpb.Auth`: logins, users and roles. `guard.rs` checks the caller before these
-//! handlers run.
+//! Handles `etcdserverpb.Auth`: logins, users and roles. `guard.rs` checks the caller before these handlers run.
+//!
+//! Hashing a password and signing a JWT are slow, so they run on another thread as a *job*. A handler waits by returning a [`Suspend`], and is then run again from the start, with the job's result in `cx.state.job_result`. The *budget* `PasswordJobs` limits the jobs that run at once. Calls queue for a *permit* of that budget.
 
 use bytes::Bytes;
 
@@ -94,6 +95,8 @@ pub(crate) fn authenticate(
     }
 
     let user = verify_password(&request.name, significant_bytes(request.password.as_bytes()), cx)?;
+
+    // A cluster that was restored from a backup has no key for signing tokens yet.
     if cx.replica.store().auth().token_key().is_none() {
         commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
     }
@@ -152,8 +155,7 @@ pub(crate) fn log_in(
 ) -> HandlerResult<()> {
     let auth = cx.replica.store().auth();
     if auth.is_enabled() && login.user(auth).is_none() {
-        // During a flood of wrong passwords, reject a large request. While queued, it would hold
-        // the request budget that the large requests of all users need.
+        // During a flood of wrong passwords, reject a large request instead of queueing it for the password check. While queued, it would hold the memory that the large requests of all users share.
         if request_bytes > cx.shared.limits.small_request_bytes
             && cx.state.job_result.is_none()
             && cx.shared.wrong_passwords.get() >= WRONG_PASSWORD_FLOOD
@@ -162,9 +164,7 @@ pub(crate) fn log_in(
             return Err(Error::Overloaded(OverloadCause::Logins).into());
         }
 
-        // Another member may already have confirmed a new user or password, so catch up first. A
-        // stale read catches up only after the check has failed, as with a token, because this
-        // member's leader may just have been lost.
+        // Another member may already have confirmed a new user or password, so catch up first. A stale read must not wait for a leader, which may just have been lost. So it catches up only if the check fails and a leader is known, as a stale read with a token does.
         cx.wait_until_readable(ReadConsistency::stale_if(is_stale))?;
         let user = verify_password(&login.name, &login.password, cx);
         if matches!(user, Err(Suspend::Fail(_))) && cx.has_leader() && !cx.state.has_read_index {
@@ -174,8 +174,7 @@ pub(crate) fn log_in(
         login.set_verified(user?);
     }
 
-    // Release the permit in any case: this call may have queued for it while another call verified
-    // the same password.
+    // Release the permit for password jobs in any case: this call may have queued for it while another call verified the same password.
     cx.release(BudgetKind::PasswordJobs);
     Ok(())
 }
@@ -257,7 +256,7 @@ pub(crate) fn role_list(
     Ok(pb::AuthRoleListResponse { header: Some(cx.replica.header()), roles })
 }
 
-/// Waits for a read index, a time slice and response memory, before users or roles are listed.
+/// Waits until users or roles may be listed: for a read index, for the call's turn to do longer work, and for response memory.
 fn prepare_list(cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
     cx.wait_until_readable(ReadConsistency::Linearizable)?;
     cx.wait_for_time_slice()?;
@@ -285,6 +284,8 @@ fn verify_password(
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<UserId> {
     let (user, hash) = stored_hash(name, cx.replica.store().auth());
+
+    // If this call's job has compared the password with the current hash, use its result.
     let compared = cx.state.job_result.as_ref().filter(|result| result.is_comparison);
     if let Some(result) = compared.filter(|result| result.hash == hash) {
         let user = user.filter(|_| result.matches);
@@ -292,12 +293,11 @@ fn verify_password(
         return user.ok_or(AuthError::AuthFailed.into());
     }
 
+    // No password check is running, so a flood of wrong passwords is over.
     if cx.shared.budget(BudgetKind::PasswordJobs).used() == 0 {
         cx.shared.wrong_passwords.set(0);
     }
-    // A password with a cached result also waits in the queue. Otherwise quick responses would let
-    // an attacker confirm guesses at any rate. That includes failed passwords, which may be a typo
-    // of the real one, or the user's next password.
+    // A password with a cached result also waits in the queue. Otherwise quick responses would let an attacker confirm guesses at any rate. That includes cached wrong passwords, which are worth guessing too: they may be a typo of the real one, or the user's next password.
     cx.reserve(BudgetKind::PasswordJobs, 1)?;
 
     let attempt = LoginDigest::new(name, password, cx.replica.store().auth());
@@ -344,7 +344,8 @@ fn new_key(cx: &mut HandlerContext<'_>) -> HandlerResult<Bytes> {
 
 /// Returns the wait that runs `task` as a job, or the wait for a job permit if none is free.
 fn start_job(task: AuthTask, cx: &mut HandlerContext<'_>) -> Suspend {
-    cx.reserve(BudgetKind::PasswordJobs, 1)
-        .err()
-        .unwrap_or(Suspend::WaitForJob(AuthJob(Box::new(task))))
+    match cx.reserve(BudgetKind::PasswordJobs, 1) {
+        Ok(()) => Suspend::WaitForJob(AuthJob(Box::new(task))),
+        Err(wait) => wait,
+    }
 }

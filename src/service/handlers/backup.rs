@@ -3,6 +3,8 @@
 //! mökv's client gets a snapshot like those that members write to their disks (`storage/snapshot`),
 //! in the latest format that both sides support. All other clients get a database file in etcd's
 //! format (`backup/etcd`).
+//!
+//! The backup reads a *view*, which is the store at one revision while writes continue, one *page* (a bounded number of keys) at a time. The store closes a view if keeping its overwritten values takes too much memory, and the backup then fails.
 
 use crate::backup::etcd::EtcdEncoder;
 use crate::backup::{BackupEncoder, BackupWriter, ETCD_STORAGE_VERSION};
@@ -39,6 +41,8 @@ pub(crate) fn snapshot(
     let Some((view, snapshot)) = opened else {
         return Err(cx.sleep_or_fail(Error::Overloaded(OverloadCause::LargeWrite)));
     };
+
+    // The encoder for etcd's format keeps all pages until it has sorted their keys, so the store must still count their memory.
     if !is_native {
         cx.replica.reader().retain_pages(&view);
     }
@@ -67,6 +71,7 @@ pub(crate) fn snapshot(
 /// Encodes a view of the store page by page, and sends the resulting file.
 struct BackupStream {
     view: StoreView,
+    /// True until the last page of the view has been read.
     has_pages: bool,
     file: BackupWriter,
     header: ResponseHeader,
@@ -76,6 +81,7 @@ struct BackupStream {
 }
 
 impl CallStream<SnapshotRequest, SnapshotResponse> for BackupStream {
+    /// Does one step: sends the next encoded part of the file, or else encodes the next page, or else continues to finish the file.
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<SnapshotResponse>> {
         let mut store = cx.replica.reader();
         let part_bytes = cx.shared.limits.chunk_bytes;
@@ -105,8 +111,7 @@ impl CallStream<SnapshotRequest, SnapshotResponse> for BackupStream {
             self.file.push(page);
         } else if matches!(self.file.encoder, BackupEncoder::Etcd(_)) && !store.is_open(&self.view)
         {
-            // The store has closed the view, so it no longer accounts for the memory of the
-            // versions that the encoder holds.
+            // The encoder still holds the keys and values that it has read. The store has closed the view and no longer counts that memory, so end the backup to free it.
             return Err(Error::BackupEnded.into());
         } else if !self.file.finish_some(part_bytes) {
             return Ok(StreamStep::End);

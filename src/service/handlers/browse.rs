@@ -1,9 +1,9 @@
 //! Handles `mokv.v1.Admin/Browse`: lists keys as folders, searches their names, and finds the
 //! queues of locks.
 //!
-//! Folder sizes and searches require visiting every key. A time slice visits few keys, and a call
-//! gets a limited number of time slices. The client continues at the response's `next` key, and
-//! adds up the partial results of a folder.
+//! An *entry* of a response is a key, or a *folder*: all keys that share a name up to a separator. The *queue* of a lock is the keys `NAME/LEASE` of its holder and its waiting candidates.
+//!
+//! Folder sizes and searches require visiting every key. A call runs in *time slices*, between which other calls run. A time slice visits few keys, and a call gets a limited number of them. The client continues at the response's `next` key, and adds up the partial results of a folder.
 
 use bytes::Bytes;
 use prost::Message;
@@ -35,13 +35,14 @@ const MAX_VALUE_BYTES: usize = 128;
 const MAX_SEARCH_BYTES: usize = 256;
 /// The longest separator.
 const MAX_SEPARATOR_BYTES: usize = 16;
-/// The maximum number of time slices for one call. After that, the call returns what it has found.
+/// The maximum number of time slices (bounded runs) for one call. After that, the call returns what it has found.
 const MAX_SLICES: usize = 256;
-/// Up to this many quotas are listed without waiting for a time slice.
+/// Up to this many quotas are listed at once. With more, the call first waits for its turn to do longer work.
 const FEW_QUOTAS: usize = 16;
 
 /// Returns the keys that a request reads, as the `key` and `range_end` of a range.
 pub(crate) fn bounds(request: &BrowseRequest) -> [Vec<u8>; 2] {
+    // The range is the intersection of the keys with `prefix` and those from `from` to `end`. As in etcd, a range end of `[0]` means no upper bound.
     let BrowseRequest { prefix, from, end, .. } = request;
     let start = (&prefix[..]).max(from).max(&[0]);
     let after_prefix = prefix.iter().rposition(|byte| *byte < u8::MAX);
@@ -50,6 +51,7 @@ pub(crate) fn bounds(request: &BrowseRequest) -> [Vec<u8>; 2] {
     [start.to_vec(), after_prefix.into_iter().chain(end).min().unwrap_or(vec![0])]
 }
 
+/// Validates the request, reserves memory for the largest possible response, and starts the scan.
 pub(crate) fn browse(
     request: &BrowseRequest,
     cx: &mut HandlerContext<'_>,
@@ -88,9 +90,7 @@ pub(crate) fn browse(
             grouping,
             prefix_bytes: request.prefix.len(),
             search: request.search.clone(),
-            separator: Some(request.separator.clone())
-                .filter(|separator| !separator.is_empty())
-                .unwrap_or("/".into()),
+            separator: if request.separator.is_empty() { "/".into() } else { request.separator.clone() },
             limit,
             max_text_bytes,
             entries: Vec::new(),
@@ -100,6 +100,7 @@ pub(crate) fn browse(
     })))
 }
 
+/// Scans the keys of one `Browse` call until the response is full, the range ends or the call has used its time slices.
 struct BrowseStream {
     scan: RangeScan,
     start_revision: Revision,

@@ -1,4 +1,6 @@
-//! Sends a response that contains large ranges in chunks, over many time slices.
+//! Sends a response that contains large ranges in chunks, over many time slices (bounded runs, between which other calls run).
+//!
+//! To *collect* a range is to gather references to its keys' versions from the store. A *fragment* is a part of the encoded response that starts and ends at field boundaries. A *chunk* is the fragments that are sent together.
 //!
 //! In protobuf, the length of a message precedes its fields, also for a nested message. So the
 //! response is first measured from its end to its start, and then sent. Its *outline* lists the
@@ -10,9 +12,7 @@
 //! ```
 //!
 //! Only the first range and a limited number of other keys stay in memory after measuring. So a
-//! transaction needs about the memory of its largest range, however many ranges it has. The caller
-//! must [hold](crate::store::RevisionHold) the versions meanwhile, so that the second read returns
-//! the same keys.
+//! transaction needs about the memory of its largest range, however many ranges it has. The caller must keep a [`RevisionHold`](crate::store::RevisionHold) meanwhile, which stops the store from freeing those versions, so that the second read returns the same keys.
 
 use std::collections::VecDeque;
 
@@ -26,8 +26,7 @@ use crate::types::Revision;
 
 /// The memory that one collected version of a sorted range takes, without its key and value.
 pub(super) const COLLECTED_BYTES: usize = 48;
-/// Ranges after the first stay in memory while the kept keys total at most this many time slices of
-/// work. Other ranges are dropped and read again.
+/// Ranges after the first stay in memory while the kept keys total at most this multiple of `keys_per_slice`. Other ranges are dropped after they are measured, and read again to be sent.
 const KEPT_SLICES: usize = 16;
 
 /// An element of a response's outline, whose encoded size is not known yet.
@@ -55,14 +54,23 @@ enum MeasuredItem {
     Dropped(RangeKeys),
 }
 
+/// Says whether a range stays in memory between being measured and being sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RangeRetention {
+    /// The range is still being collected, so its size is unknown.
+    Undecided,
+    /// Its fragments stay in memory until they are sent.
+    Kept,
+    /// Its fragments are only measured, and the range is read again to be sent.
+    Dropped,
+}
+
 /// The state of the range that is currently being collected from the store, or divided into
 /// fragments.
 struct RangeInProgress {
     tag: u8,
     reading: RangeRead,
-    /// True if the fragments stay in memory until they are sent. `None` while the range is still
-    /// being collected.
-    is_kept: Option<bool>,
+    retention: RangeRetention,
     fragments: Vec<MessageFragment>,
     len_bytes: usize,
 }
@@ -83,8 +91,10 @@ pub(super) struct ChunkedResponse {
     /// The header for each `RangeResponse`. Each range replaces the revision in it.
     header: ResponseHeader,
     phase: ResponsePhase,
+    /// The elements that are not measured yet. They are taken from the end.
     outline: Vec<OutlineItem>,
     read: Option<RangeInProgress>,
+    /// The elements that are measured and not sent yet, in the order of the response.
     measured: VecDeque<MeasuredItem>,
     /// The total size of the elements that are measured so far.
     len_bytes: usize,
@@ -109,7 +119,7 @@ pub(super) fn max_memory_bytes(cx: &HandlerContext<'_>) -> usize {
 
 impl RangeInProgress {
     fn new(tag: u8, reading: RangeRead) -> RangeInProgress {
-        RangeInProgress { tag, reading, is_kept: None, fragments: Vec::new(), len_bytes: 0 }
+        RangeInProgress { tag, reading, retention: RangeRetention::Undecided, fragments: Vec::new(), len_bytes: 0 }
     }
 }
 
@@ -122,7 +132,7 @@ impl ChunkedResponse {
     pub(super) fn of_range(reading: RangeRead, header: ResponseHeader) -> ChunkedResponse {
         let kept_keys = reading.result_count();
         let read =
-            Some(RangeInProgress { is_kept: Some(true), ..RangeInProgress::new(KVS, reading) });
+            Some(RangeInProgress { retention: RangeRetention::Kept, ..RangeInProgress::new(KVS, reading) });
         ChunkedResponse { header, read, kept_keys, ..ChunkedResponse::default() }
     }
 
@@ -132,8 +142,7 @@ impl ChunkedResponse {
         self.phase == ResponsePhase::Sending
     }
 
-    /// Does one time slice of work, and returns the next chunk if it is ready. The caller must hold
-    /// the versions.
+    /// Does one time slice of work, and returns the next chunk if it is ready. The caller must keep the store from freeing the versions that the ranges read.
     pub(super) fn next<M>(
         &mut self,
         cx: &mut HandlerContext<'_>,
@@ -209,6 +218,7 @@ impl ChunkedResponse {
             }
             Some(OutlineItem::Keys(keys)) => self.begin_read(keys),
             None if self.phase == ResponsePhase::Measuring => self.phase = ResponsePhase::Measured,
+            // Everything is measured. If the next element to send is a dropped range, read it again.
             None => {
                 match self.measured.pop_front_if(|item| matches!(item, MeasuredItem::Dropped(_))) {
                     Some(MeasuredItem::Dropped(keys)) => self.begin_read(keys),
@@ -235,7 +245,7 @@ impl ChunkedResponse {
         let limits = &cx.shared.limits;
         let read = self.read.as_mut().expect("a range is being read");
 
-        let Some(is_kept) = read.is_kept else {
+        if read.retention == RangeRetention::Undecided {
             let began = store.work();
             if store.advance_held_read(&mut read.reading, max_work)? {
                 let key_count = read.reading.result_count();
@@ -243,14 +253,16 @@ impl ChunkedResponse {
                     !self.outline.iter().rev().any(|item| matches!(item, OutlineItem::Keys(_)));
                 let is_kept = is_first_range
                     || self.kept_keys + key_count <= KEPT_SLICES * limits.keys_per_slice;
-                match is_kept {
-                    true => self.kept_keys += key_count,
-                    false => self.dropped_keys = self.dropped_keys.max(key_count),
+                if is_kept {
+                    self.kept_keys += key_count;
+                    read.retention = RangeRetention::Kept;
+                } else {
+                    self.dropped_keys = self.dropped_keys.max(key_count);
+                    read.retention = RangeRetention::Dropped;
                 }
-                read.is_kept = Some(is_kept);
             }
             return Ok((store.work() - began) as usize);
-        };
+        }
 
         if read.reading.result_count() == 0 {
             self.end_read();
@@ -262,18 +274,20 @@ impl ChunkedResponse {
         let work = if read.reading.result_count() == 0 { keys.count() } else { max_work };
         let fragment = MessageFragment::Keys(keys);
         read.len_bytes += fragment.len_bytes();
-        read.fragments.extend(is_kept.then_some(fragment));
+        if read.retention == RangeRetention::Kept {
+            read.fragments.push(fragment);
+        }
         Ok(work)
     }
 
+    /// Puts the finished range at the front of `measured`: its fragments, or a note to read it again.
     fn end_read(&mut self) {
-        let RangeInProgress { tag, reading, is_kept, fragments, len_bytes } =
+        let RangeInProgress { tag, reading, retention, fragments, len_bytes } =
             self.read.take().expect("a range is being read");
-        fragments
-            .into_iter()
-            .rev()
-            .for_each(|fragment| self.measured.push_front(MeasuredItem::Kept(fragment)));
-        if is_kept == Some(false) {
+        for fragment in fragments.into_iter().rev() {
+            self.measured.push_front(MeasuredItem::Kept(fragment));
+        }
+        if retention == RangeRetention::Dropped {
             let request = reading.request().clone();
             self.measured.push_front(MeasuredItem::Dropped(RangeKeys { tag, request }));
         }

@@ -1,5 +1,7 @@
 //! Handles `etcdserverpb.Cluster`: lists and changes the members.
 //! `replica/lifecycle/membership/member_api.rs` explains how a change reaches the leader.
+//!
+//! A handler for a change returns a [`CallStream`], which the service runs again after each [`Suspend::Sleep`] until it gives its single response.
 
 use crate::proto::etcdserverpb as pb;
 use crate::replica::ReplicaEvent;
@@ -97,6 +99,7 @@ fn find_member(id: u64, cx: &mut HandlerContext<'_>) -> HandlerResult<MemberEntr
     entry.ok_or(MemberChangeError::NoSuchMember.into())
 }
 
+/// Starts a change of the member `id`. `respond` builds the response once the change has succeeded.
 fn begin_change<Q, R: 'static>(
     kind: MemberChangeKind,
     id: u64,
@@ -146,8 +149,7 @@ impl<Q, R> CallStream<Q, R> for MemberChangeStream<R> {
     }
 }
 
-/// Returns a header without a revision, as etcd does. The member list is available before the store
-/// is recovered.
+/// Returns a header without a revision, as etcd does. The revision may be unknown, because the member list is served even before the store is recovered.
 fn header(cx: &HandlerContext<'_>) -> Option<pb::ResponseHeader> {
     Some(cx.header_at(Revision(0)))
 }

@@ -5,6 +5,8 @@
 //! election's name (`queue.rs`). The candidate with the oldest key is the leader, and the value of
 //! that key is the published value.
 //!
+//! The service runs a call again after each wait, which a [`Suspend`] names. Long work is divided into *time slices*, between which other calls run. A *watcher* wakes a waiting call when a key changes.
+//!
 //! | method | effect |
 //! |---|---|
 //! | `Campaign` | creates the caller's key, and responds once it is the oldest |
@@ -77,8 +79,7 @@ pub(crate) fn observe(
     begin_leader_stream(request, true, cx)
 }
 
-/// Waits for a read index, and then starts the stream that serves both `Leader` and `Observe`.
-/// `Leader` needs a stream too, because the search for the oldest key may take several time slices.
+/// Waits for a read index, and then starts the stream that serves both `Leader` and `Observe`. `Leader` needs a stream too, because the search for the oldest key may be too long for one run, and must keep its state between runs.
 fn begin_leader_stream(
     request: &LeaderRequest,
     is_observing: bool,

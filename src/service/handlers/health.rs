@@ -39,10 +39,10 @@ pub(crate) fn check(
     request: &HealthCheckRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HealthCheckResponse> {
-    match HealthProbe::by_name(&request.service) {
-        None => Err(Error::UnknownHealthService(request.service.clone()).into()),
-        probe => Ok(response(probe, cx)),
-    }
+    let Some(probe) = HealthProbe::by_name(&request.service) else {
+        return Err(Error::UnknownHealthService(request.service.clone()).into());
+    };
+    Ok(response(Some(probe), cx))
 }
 
 pub(crate) fn watch(
@@ -58,6 +58,7 @@ pub(crate) fn watch(
     })))
 }
 
+/// Returns the current status for `probe`, which is `None` for an unknown service name.
 fn response(probe: Option<HealthProbe>, cx: &HandlerContext<'_>) -> HealthCheckResponse {
     let status = match probe {
         Some(HealthProbe::Ready) if !cx.shared.is_ready(cx.replica) => ServingStatus::NotServing,

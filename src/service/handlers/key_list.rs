@@ -1,5 +1,7 @@
 //! Lists keys, and long-polls for their changes: `GET /kv/KEY` with `prefix` or `since`.
 //!
+//! A *page* is the keys of one response. A *watcher* wakes a waiting call when one of its keys changes. A call runs in *time slices*, between which other calls run.
+//!
 //! ```text
 //!   read index ──> with `since`: a watcher, until its first event or the timeout ──> one page
 //! ```
@@ -130,8 +132,7 @@ impl CallStream<KeysRequest, KeysResponse> for KeysStream {
             self.close(cx);
         }
 
-        // The page is taken out of `self`, so each early return drops it. A call that waits for its
-        // budget thus holds no keys.
+        // The partly read page is taken out of `self`, so each early return drops it. A call that must wait for response memory thus holds no keys meanwhile, and starts the page again.
         let store = cx.replica.store();
         let request = &self.request;
         let PartialPage { mut scan, mut items } =
@@ -183,9 +184,7 @@ impl ChangeWaiter {
         let store = cx.replica.store();
         let current = store.revision();
 
-        // A client may pass a key's ETag as `since`, and that revision can be older than the kept
-        // history. If it equals the key's revision, the client has the current value. A higher one
-        // proves nothing, because a restore can bring back an older value.
+        // A client may pass a key's ETag as `since`, and that revision can be older than the kept history. If it equals the key's revision, the client has the current value, and can wait from the store's current revision. A `since` above the key's revision proves nothing, because restoring a backup can bring back an older value.
         let is_current = !request.is_prefix
             && store.get(&request.key).is_some_and(|version| version.revision().0 == request.since);
         let since = if is_current { current } else { Revision(request.since) };
@@ -220,7 +219,7 @@ impl ChangeWaiter {
         if let Some(slot) = cx.watchers.take_woken(cx.id).pop() {
             self.cursor.advance_to(cx.watchers.next_revision(slot));
 
-            // The first event ends the wait, so stop reading after one byte.
+            // The first event ends the wait, so a limit of one byte is enough.
             let work_budget = &mut WorkBudget { visits: cx.shared.limits.keys_per_slice, bytes: 1 };
             let store = cx.replica.store();
             let filter = &cx.watchers[slot].filter;

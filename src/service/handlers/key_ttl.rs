@@ -1,26 +1,15 @@
 //! Handles keys that expire: `PUT /kv/KEY?ttl` and `POST /kv/KEY?renew`. Each such key has a lease,
 //! which its client never sees.
 //!
-//! ```text
-//!   put     grant ──> transaction ── rejected ──> revoke
-//!             ^
-//!             └───────────────────────────────┐ the lease is gone
-//!           or: renew the key's own lease ──> transaction
+//! A put grants a new lease, and then writes the key in a transaction. If that is rejected, it revokes the lease again. If the key already has a suitable lease, the put renews that lease instead, and falls back to a new one if the lease turns out to be gone.
 //!
-//!   renew   read index ──> renew the key's lease ──> check that the key still has it
-//! ```
+//! A renewal waits for a read index, renews the key's lease, and then checks that the key still has it.
 //!
-//! Revoking a lease deletes its key, so a new lease is revoked only if the put has definitely
-//! failed. After an unknown outcome, the lease is left to expire. A lease that has had a key is
-//! never revoked: `mokv undo` needs it, and another put may be about to use it.
+//! Revoking a lease deletes its key, so a new lease is revoked only if the put has definitely failed. After an unknown outcome, the lease is left to expire. A lease that has had a key is never revoked: the command `mokv undo` needs it to restore that key, and another put may be about to use it.
 //!
-//! A key gets a new lease if its `ttl` changes, or after a delete. The old lease takes memory until
-//! it expires, which `mokv du` shows. A put whose precondition is already false renews nothing, and
-//! no put reuses a lease that another key shares.
+//! A rewritten key normally keeps its lease, because otherwise each put would leave an empty lease behind until its expiry. The key gets a new lease if its `ttl` changes, or after a delete. The old lease takes memory until it expires, which the command `mokv du` shows. A put whose precondition is already false renews nothing, and no put reuses a lease that another key shares.
 //!
-//! Otherwise a rewritten key keeps its lease, because each put would leave an empty lease behind
-//! until its expiry. But a put must not reuse a lease that a client has granted, since that client
-//! may renew or revoke it. The leases of this module are recognized by their ids:
+//! A put must not reuse a lease that a client has granted either, since that client may renew or revoke it. The leases of this module are recognized by their ids:
 //!
 //! ```text
 //!   | 0 | 1 | serial number | CRC-32 of that number and the key, truncated |
@@ -88,8 +77,7 @@ impl PutTtlRequest {
 
     /// Returns the key's current lease if the put may renew and reuse it.
     ///
-    /// A put that will be rejected must not renew the lease. Otherwise the failed attempts of an
-    /// election's losers would keep the key of a dead leader alive.
+    /// A put that will be rejected must not renew the lease. Clients may elect a leader with conditional puts of one key. The losers' failed attempts would otherwise keep the key of a dead leader alive.
     fn reusable_lease(&self, cx: &HandlerContext<'_>) -> Option<i64> {
         let store = cx.replica.store();
         let current = store.get(self.key())?.fields();
@@ -140,6 +128,7 @@ pub(crate) fn put(
     request: &PutTtlRequest,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<HandlerReply<PutTtlRequest, TxnResponse>> {
+    // Validate with the largest lease id, because the real id is not known yet.
     txn_admission::check(&request.txn_with_lease(i64::MAX), cx.shared.limits.txn)?;
 
     // If a precondition names a revision that is not applied here, the client got its ETag from a
@@ -185,6 +174,7 @@ enum PutStage {
 }
 
 impl LeasedPut {
+    /// Moves to `stage`, and runs it at once.
     fn enter(
         &mut self,
         stage: PutStage,
@@ -203,6 +193,7 @@ impl LeasedPut {
         }
     }
 
+    /// Writes the key with the newly granted lease `id`. Revokes that lease if the write definitely had no effect.
     fn write(
         &mut self,
         id: i64,
@@ -273,20 +264,17 @@ impl CallStream<PutTtlRequest, TxnResponse> for LeasedPut {
             }
             (PutStage::Writing(id), Some(Err(_))) | (PutStage::Revoking(id, _), _) => *id,
             (PutStage::Renewing(_), _) => {
-                // Clear the renewal's result, or the call's record would report the put as
-                // executed.
+                // Clear the renewal's result. The audit log would take it for the result of the put, and report the put as executed.
                 cx.state.applied = None;
                 return;
             }
             _ => return,
         };
 
-        // Clear the grant's result, or the call's record would report the put as executed.
+        // Clear the grant's result. The audit log would take it for the result of the put, and report the put as executed.
         cx.state.applied = None;
 
-        // The revocation is retried like the withdrawal of a lock's claim, with the lease id as the
-        // claim id. These cannot collide: this lease id has bit 62 set, and `generate_id` counts up
-        // from below 2^62.
+        // The revocation must outlive this call. `claims` repeats the clean-up write of an ended `Lock` call until it is applied, so use it here too, with the lease id in place of that call's id. The two kinds of id cannot collide: this lease id has bit 62 set, and the others come from `generate_id`, which counts up from below 2^62.
         let revoke = Some(Command::Lease(LeaseCommand::Revoke(id)));
         cx.shared.claims.borrow_mut().close(id.cast_unsigned(), revoke, cx.replica, cx.now_ms);
     }
@@ -312,6 +300,7 @@ impl CallStream<RenewKeyRequest, bool> for KeyRenewal {
         if cx.replica.store().lease(id).is_none() {
             return Ok(StreamStep::Last(false));
         }
+        // In the first run, nothing has been renewed yet, so run again to propose the renewal.
         match self.renewed_lease.replace(id) {
             None => self.next(cx),
             Some(renewed) if renewed == id => Ok(StreamStep::Last(true)),

@@ -1,7 +1,8 @@
 //! Handles `etcdserverpb.KV`, except for `Range`.
 //!
-//! Every write of this API is logically a transaction. Puts and deletes of one key without options
-//! are logged as the smaller commands that `api.KV` uses.
+//! Every write of this API is logically a transaction. A *plain* put or delete, which has one key and no options, goes into the Raft log as a smaller command, the same as in mökv's own API `api.KV`.
+//!
+//! A handler that calls `cx.commit` runs twice: the first run proposes the command, and the second gets its *effect*, the result of applying it. A *budget* is a limited resource that calls wait for, such as memory for responses. A *time slice* is a bounded run of one call. Transactions that return too many keys for one response from apply continue in `large_txn.rs`.
 
 use super::chunked_response::max_memory_bytes;
 use super::large_txn::{LargeDelete, LargeQuery};
@@ -28,7 +29,7 @@ pub(crate) fn put(
     Ok(put_response(header, effect))
 }
 
-/// Returns the compact command for a valid put without options, or `None` if the put needs a
+/// Returns the short command for a valid put without options, or `None` if the put needs a
 /// transaction.
 pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
@@ -39,8 +40,7 @@ pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<C
     is_plain.then(|| Command::Set { key: key.clone(), value: value.clone() })
 }
 
-/// Returns the command for a valid put whose only options concern its lease. Such a put reads no
-/// value, so it needs no budget.
+/// Returns the command for a valid put whose only options concern its lease. Such a put reads no value, so it need not reserve memory before it is proposed.
 pub(crate) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     if request.prev_kv || request.ignore_value {
         return None;
@@ -83,7 +83,7 @@ pub(crate) fn commit_delete(
     Ok(delete_response(header, effect))
 }
 
-/// Returns the compact command for a valid delete of one key without options, or `None` if the
+/// Returns the short command for a valid delete of one key without options, or `None` if the
 /// delete needs a transaction.
 pub(crate) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> {
     let pb::DeleteRangeRequest { key, range_end, prev_kv } = request;
@@ -133,8 +133,7 @@ fn query(
         estimate.map_or_else(|| max_memory_bytes(cx), |cost| cost.bytes),
     )?;
 
-    // Run a small transaction within this time slice. Each key costs one unit of work to find, and
-    // one to copy.
+    // Run a small transaction at once, without letting other calls run. Each key costs two of the `keys_per_slice` units of work: one to find it, and one to copy it.
     if estimate.is_some_and(|estimate| 2 * estimate.keys <= limits.keys_per_slice)
         && let Some(response) =
             cx.replica.reader().try_query(request.clone(), limits.keys_per_slice)?
@@ -146,8 +145,7 @@ fn query(
     Ok(HandlerReply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
 }
 
-/// Commits the transaction of a `Txn` call, and waits until it is applied. Uses the encoding from
-/// the call's envelope if there is one.
+/// Commits the transaction of a `Txn` call, and waits until it is applied. If the transport has already encoded the transaction for the log, uses that encoding.
 fn commit_request(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<TxnResponse> {
     if cx.state.is_txn_encoded && cx.state.applied.is_none() {
         admit(request, cx)?;
@@ -184,8 +182,7 @@ pub(crate) fn compact(
         if !cx.replica.has_caught_up() {
             cx.wait_until_readable(ReadConsistency::Linearizable)?;
         }
-        // Always attach a user. A command without one counts as the leader's automatic compaction,
-        // and would skip the permission check.
+        // Always attach a user, even the placeholder `NOBODY`, which `commit` replaces by the caller if there is one. A command without a user counts as the leader's automatic compaction, and would skip the permission check.
         Ok(Command::Compact(revision).with_user(UserId::NOBODY))
     })?;
     Ok(pb::CompactionResponse { header: Some(header) })

@@ -1,8 +1,6 @@
-//! Serves transactions that return more keys than apply allows. Only the limits of a plain range
-//! apply to them.
+//! Serves transactions that return more keys than may be collected while a log entry is applied. Only the limits of a plain range apply to them.
 //!
-//! There are two kinds. Both first get their response without the keys, and then read the keys at a
-//! revision that the store holds for them:
+//! There are two kinds. Both first get their response without the keys, and then read the keys at one revision. A *hold* keeps that revision readable despite compactions, unless the store drops it for lack of memory. The response is sent in *chunks*, from an *outline* that lists its encoded fields and the ranges still to be read (`chunked_response.rs`).
 //!
 //! ```text
 //!   only reads             the store chooses the branches     ──> the ranges at that revision
@@ -10,9 +8,7 @@
 //!                          it is logged again without prev_kv ──> the ranges at the revision before it
 //! ```
 //!
-//! Without `prev_kv`, apply does not check the permission to read. That is safe because `guard.rs`
-//! checks the client's original request before each time slice, and so before the proposal and
-//! before each chunk.
+//! Without `prev_kv`, apply does not check the permission to read. That is safe because `guard.rs` checks the client's original request before each run of the call, and so before the proposal and before each chunk.
 
 use prost::Message;
 
@@ -34,11 +30,13 @@ use crate::store::{
 };
 use crate::types::Revision;
 
-/// The protobuf field numbers in `TxnResponse`, `ResponseOp` and `DeleteRangeResponse`.
+/// The protobuf field number of `responses` in a `TxnResponse`.
 const RESPONSES: u8 = 3;
+/// The field numbers of the kinds of result in a `ResponseOp`.
 const RESPONSE_RANGE: u8 = 1;
 const RESPONSE_DELETE_RANGE: u8 = 3;
 const RESPONSE_TXN: u8 = 4;
+/// The field number of `prev_kvs` in a `DeleteRangeResponse`.
 const PREV_KVS: u8 = 3;
 
 /// Serves a large read-only transaction. If the store frees its versions before the first chunk is
@@ -65,6 +63,7 @@ impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
     ) -> HandlerResult<StreamStep<MessageChunk<TxnResponse>>> {
         let keys_per_slice = cx.shared.limits.keys_per_slice;
         if !cx.replica.store().is_held(&self.hold) {
+            // The store has freed the versions. Start over, unless a part of the response was sent.
             if self.chunked.as_ref().is_some_and(ChunkedResponse::is_sending) {
                 return Err(Error::ReadEnded.into());
             }
@@ -139,9 +138,10 @@ impl LargeDelete {
     /// deleted keys.
     fn commit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let (header, effect) = cx.commit(|cx| {
-            // Release the hold of an earlier attempt, so that the call pins no history while it
-            // waits for a budget.
-            self.hold.take().inspect(|hold| cx.replica.reader().release(hold));
+            // An earlier attempt may still keep old versions from being freed. Release them, so that the call keeps no memory in use while it waits for a budget.
+            if let Some(hold) = self.hold.take() {
+                cx.replica.reader().release(&hold);
+            }
             let command = txn_admission::command(self.logged.clone(), cx)?;
             cx.reserve(BudgetKind::ResponseBytes, max_memory_bytes(cx).max(TxnCost::MAX.bytes))?;
             let mut store = cx.replica.reader();
@@ -156,7 +156,9 @@ impl LargeDelete {
         let header = Some(header);
         cx.state.executed_at = Some(at);
         cx.release(BudgetKind::TxnKeys);
-        self.hold.iter().for_each(|hold| cx.replica.reader().exempt_history(hold, at));
+        if let Some(hold) = &self.hold {
+            cx.replica.reader().exempt_history(hold, at);
+        }
 
         let mut outline = OutlineBuilder::default();
         if self.is_delete_range
@@ -177,8 +179,7 @@ impl<Q, M> CallStream<Q, MessageChunk<M>> for LargeDelete {
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<M>>> {
         let Some(at) = cx.state.executed_at else {
             self.commit(cx)?;
-            // Yield before sending keys. The permission check is skipped in the run that receives
-            // the result of a commit.
+            // Yield before sending keys, so that the caller's permission to read them is checked again. That check is skipped in the run that receives the result of a commit.
             return Err(Suspend::Yield);
         };
         let store = cx.replica.store();
@@ -198,7 +199,9 @@ impl<Q, M> CallStream<Q, MessageChunk<M>> for LargeDelete {
     }
 
     fn close(&mut self, cx: &mut HandlerContext<'_>) {
-        self.hold.iter().for_each(|hold| cx.replica.reader().release(hold));
+        if let Some(hold) = &self.hold {
+            cx.replica.reader().release(hold);
+        }
     }
 }
 
@@ -222,6 +225,7 @@ struct OutlineBuilder {
     /// True if the results of ranges are empty placeholders, whose keys must still be read.
     lacks_ranges: bool,
     items: Vec<OutlineItem>,
+    /// The deletes that were added so far. A key that two of them cover is returned only by the first.
     deleted: TxnDeletes,
 }
 
@@ -259,8 +263,7 @@ impl OutlineBuilder {
     fn add_delete(&mut self, request: &DeleteRangeRequest, response: &DeleteRangeResponse) {
         self.items.push(OutlineItem::Fields(response.encode_to_vec()));
         let ranges = self.deleted.add(request).into_iter();
-        // Skip the read if nothing was deleted. The transaction may then have no revision of its
-        // own, and the previous revision would be too old.
+        // The deleted keys are read at the revision before the response's. If nothing was deleted, the transaction may have created no revision, and that read would go back too far. So skip it.
         if request.prev_kv && response.deleted > 0 {
             self.items.extend(
                 ranges.map(|request| OutlineItem::Keys(RangeKeys { tag: PREV_KVS, request })),
@@ -268,6 +271,7 @@ impl OutlineBuilder {
         }
     }
 
+    /// Adds a nested message with the field number `tag`, whose content `add` supplies.
     fn nest(&mut self, tag: u8, add: impl FnOnce(&mut OutlineBuilder)) {
         self.items.push(OutlineItem::Open(tag));
         add(self);

@@ -1,5 +1,6 @@
-//! Handles `etcdserverpb.Lease`. Renewals go through the log like writes, so any member can serve
-//! all of these calls.
+//! Handles `etcdserverpb.Lease`. Renewals go through the log like writes, so any member can serve all of these calls.
+//!
+//! A renewal may be *deferred*: held back briefly, so that the renewals of many clients share one commit (`admission/renewals.rs`). Long lists are built in *time slices*, which are bounded runs between which other calls run. An *empty* lease is one without keys.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -17,18 +18,15 @@ use crate::service::response::ResponseBatch;
 use crate::store::{AuthError, CommandEffect, KeyAccess, LeaseKeySearch};
 use crate::types::{Command, LeaseCommand, UserId};
 
-/// The maximum number of keep-alive responses that are sent in one time slice. Together they still
-/// count as a small response.
+/// The maximum number of keep-alive responses that are sent at once. Together they are small enough to need no reservation of response memory.
 const RESPONSES_PER_SLICE: usize = 128;
 /// The memory of one lease or key in a list, not counting the bytes of the key.
 const LISTED_BYTES: usize = 48;
 /// Checking the permissions for a lease counts as visiting this many keys.
 const CHECK_KEYS: usize = 16;
-/// The maximum number of a stream's renewals that are deferred. A larger batch justifies a commit
-/// of its own.
+/// A stream's renewals are held back to share a commit with other clients only up to this number. More of them justify a commit of their own.
 const MAX_DEFERRED: usize = 128;
-/// A renewal is deferred only if its lease has this much time left, in addition to the time for a
-/// commit.
+/// A renewal is held back to share a commit only if its lease has this much time left, in addition to the time for a commit.
 const MIN_LEFT_MS: u64 = 1_000;
 /// A user counts as holding few leases if it holds less than the total divided by this number.
 const SMALL_SHARE_DIVISOR: usize = 100;
@@ -61,25 +59,21 @@ fn check_share(user: UserId, cx: &HandlerContext<'_>) -> Result<(), Error> {
     let store = cx.replica.store();
     let count = store.leases().len();
     let holds_few = store.leases_held_by(user) * SMALL_SHARE_DIVISOR < count;
+
+    // With access control, the last tenth of the leases is kept for users that hold few.
     let keeps_last_tenth = store.auth().is_enabled() && !holds_few;
-    if count
-        >= if keeps_last_tenth {
-            ClientLimits::MAX_LEASES / 10 * 9
-        } else {
-            ClientLimits::MAX_LEASES
-        }
-    {
+    let max_count =
+        if keeps_last_tenth { ClientLimits::MAX_LEASES / 10 * 9 } else { ClientLimits::MAX_LEASES };
+    if count >= max_count {
         return Err(Error::TooManyLeases);
     }
 
-    // Without access control, a rejection would block the locks of all clients. That is justified
-    // only if the memory is so full that their puts are at risk.
+    // The rest limits the memory of leases without keys. Without access control, all clients count as one user, so a rejection would block the locks of all of them. That is justified only if the memory is so full that their puts are at risk.
     if !store.auth().is_enabled() && !cx.replica.is_store_nearly_full() {
         return Ok(());
     }
 
-    // Users with few leases get a higher limit, but still need one: more than a hundred users could
-    // each hold few.
+    // Users with few leases get a higher limit, but still need one: each holds less than a hundredth of the leases, but together such users could hold them all.
     let max_bytes = cx.replica.max_memory_bytes() / if holds_few { 2 } else { 4 };
     (store.empty_lease_bytes() < max_bytes).ok_or(Error::TooManyEmptyLeases)
 }
@@ -187,8 +181,7 @@ impl CallStream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for Lea
         let permissions = cx.permissions()?;
         self.response.keys.reserve_exact(search.count());
         for version in std::iter::from_fn(|| search.pop()).take(keys_per_slice) {
-            // Check each key again: the check of the lease may have missed keys of a command that
-            // was only partly applied.
+            // Check each key, although the lease as a whole was checked. A large command may have been only partly applied at that time, so that check may have missed some keys.
             permissions.check(KeyAccess::Read, version.key(), &[])?;
             self.response.keys.push(Bytes::copy_from_slice(version.key()));
         }
@@ -218,6 +211,7 @@ struct LeaseListStream {
     auth_version: u64,
     /// The lease id at which the next time slice continues.
     next_id: i64,
+    /// True once all leases have been visited.
     has_all: bool,
     /// The expiry and id of each lease that was visited, but not yet moved to `sorted`.
     unsorted: BinaryHeap<Reverse<(u64, i64)>>,
@@ -245,7 +239,9 @@ impl LeaseListStream {
             self.unsorted.push(Reverse((expiry, lease.id)));
         }
 
-        (self.next_id, self.has_all) = rest.next().map_or((0, true), |lease| (lease.id, false));
+        let next_lease = rest.next();
+        self.has_all = next_lease.is_none();
+        self.next_id = next_lease.map_or(0, |lease| lease.id);
         if self.has_all { Ok(()) } else { Err(Suspend::Yield) }
     }
 }
@@ -290,6 +286,7 @@ struct KeepAliveStream {
     ids: VecDeque<i64>,
     /// The number of leading `ids` that the last proposed command renews.
     proposed_count: usize,
+    /// True if that command is applied, and some of its responses are still to be sent.
     is_committed: bool,
     /// The client has sent its last request.
     has_ended: bool,
@@ -301,8 +298,7 @@ struct KeepAliveStream {
 }
 
 impl KeepAliveStream {
-    /// Defers the pending renewals and returns true, unless the client may be awaiting them or one
-    /// of the leases is about to expire.
+    /// Holds the pending renewals back to share a later commit, and returns true. Returns false instead if the client may be awaiting them, or if one of the leases is about to expire.
     fn defer(&self, cx: &HandlerContext<'_>) -> bool {
         let replica = &*cx.replica;
         let min_left_ms = MIN_LEFT_MS + replica.timing().settle_ms();
@@ -384,8 +380,7 @@ impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> fo
         self.is_committed = self.proposed_count > 0;
         self.may_defer = count == self.ids.len();
 
-        // A stream's first request is never deferred, so its response does not count against the
-        // client's quiet period.
+        // After a response, the client's next renewals are proposed without delay for a while, in case it awaits each one. Skip that for a stream's first response, whose request was never delayed.
         if std::mem::replace(&mut self.has_responded, true) {
             let members = cx.replica.raft().configuration().members.len();
             cx.shared.renewals.borrow_mut().record_response(cx.state.client, members, cx.now_ms);

@@ -1,5 +1,6 @@
-//! Handles `etcdserverpb.Maintenance` (alarms, status, hashes and leadership transfer), except for
-//! `Snapshot`.
+//! Handles `etcdserverpb.Maintenance` (alarms, status, hashes and leadership transfer), except for `Snapshot`.
+//!
+//! A hash reads a *view*, which is the store at one revision while writes continue. It reads one *page* (a bounded number of keys) at a time, and lets other calls run in between.
 
 use super::admin::{begin_transfer, not_leader};
 use crate::backup::{ETCD_STORAGE_VERSION, ETCD_VERSION};
@@ -114,6 +115,7 @@ pub(crate) fn move_leader(
     begin_transfer(Some(to.ok_or(Error::BadTransferee)?), cx)
 }
 
+/// Starts to hash all keys at `revision`, or at the current one. `respond` converts the result into the response of the calling method.
 fn begin_hash<Q, R: 'static>(
     revision: Option<Revision>,
     respond: fn(pb::HashKvResponse) -> R,
@@ -141,8 +143,7 @@ impl<Q, R> CallStream<Q, R> for HashStream<R> {
             return Err(Suspend::Yield);
         }
 
-        // Avoid 0 in the hash and the compacted revision, as etcd does. It reports -1 if there was
-        // no compaction.
+        // As in etcd, neither the hash nor the compacted revision is ever 0. The compacted revision is -1 if there was no compaction.
         let hash = ((self.hash.0 ^ self.hash.0 >> 32) as u32).max(1);
         let compacted = cx.replica.store().compacted().0.cast_signed();
         let compact_revision = if compacted == 0 { -1 } else { compacted };

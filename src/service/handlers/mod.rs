@@ -1,5 +1,4 @@
-//! Contains the handler of each method, grouped by gRPC service. `context.rs` explains how to write
-//! a handler.
+//! Contains the handler of each method, grouped by gRPC service. A handler is a function from a request to its response, and `context.rs` explains how to write one.
 //!
 //! Three modules are shared by several handlers: `chunked_response.rs` (large responses in chunks),
 //! `txn_admission.rs` (checks and budgets of transactions) and `queue.rs` (locks and elections).

@@ -1,5 +1,4 @@
-//! Handles `api.KV`, the five-call API of the Go program that mökv replaces, and the first message
-//! of a pipeline.
+//! Handles `api.KV`, the five-call API of the Go program that mökv replaces. Also builds the first message of a *pipeline*, which is a stream that carries many unary calls.
 //!
 //! `Get` can request a stale read. `List` cannot, because its request type must remain
 //! `google.protobuf.Empty`.
@@ -82,6 +81,7 @@ pub(crate) fn list(
     })))
 }
 
+/// Lists the members. `servers` has the voters and the learners, and this member in any case. Those of them without a known address go to `unconfirmed` instead. Permanent non-voters are listed in `non_voters`.
 pub(crate) fn get_servers(
     (): &(),
     cx: &mut HandlerContext<'_>,
@@ -106,8 +106,7 @@ pub(crate) fn get_servers(
     Ok(api::GetServersResponse { servers, non_voters, unconfirmed })
 }
 
-/// Waits for a leader to be elected, until the call runs out of time or a stopping server ends its
-/// handover.
+/// Waits for a leader to be elected, until the call runs out of time or a stopping server stops waiting for that election.
 ///
 /// The client of mökv's Go predecessor calls `GetServers` when a connection breaks, which is during
 /// the election, and does not call it again. If the list has no leader, that client sends no more
@@ -120,8 +119,7 @@ fn await_leader(cx: &HandlerContext<'_>) -> HandlerResult<()> {
     }
 }
 
-/// Returns the first message of a pipeline, which announces its limits. This needs no permission,
-/// because each call in the pipeline is checked individually.
+/// Returns the first message of a pipeline (a stream that carries many unary calls), which announces its limits. This needs no permission, because each call in the pipeline is checked individually.
 pub(crate) fn pipeline_limits(
     (): &(),
     cx: &mut HandlerContext<'_>,
@@ -143,7 +141,7 @@ fn checked_key(key: &str) -> Result<&[u8], Error> {
     }
 }
 
-/// Sends all keys at one revision, one page in each time slice.
+/// Sends all keys at one revision, a bounded number of them (a page) at a time.
 struct ListPageStream {
     view: StoreView,
     /// The next page to send, while the call waits for the memory budget of its response.

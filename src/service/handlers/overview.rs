@@ -1,5 +1,6 @@
-//! Handles `mokv.v1.Admin/Overview` and `Leases`, which give the web console the data that etcd's
-//! API lacks.
+//! Handles `mokv.v1.Admin/Overview` and `Leases`, which give the web console the data that etcd's API lacks.
+//!
+//! `Overview` asks each member for a *report* of its status, and the leader for each member's replication *progress*. It responds when all have arrived, or after a short wait with what it has.
 
 use bytes::Bytes;
 use prost::Message;
@@ -75,6 +76,7 @@ impl CallStream<v1::OverviewRequest, v1::OverviewResponse> for OverviewStream {
 }
 
 impl OverviewStream {
+    /// Describes one member, with its report and its progress if they have arrived.
     fn member(&self, server: ServerView, cx: &HandlerContext<'_>) -> v1::MemberOverview {
         let progress = self.progress.iter().flatten().find(|member| member.id == server.id);
         let entry =
@@ -141,6 +143,7 @@ fn member_report(
     }
 }
 
+/// Returns the next leases in the order of their ids. Only root sees which user holds a lease.
 pub(crate) fn leases(
     request: &v1::LeasesRequest,
     cx: &mut HandlerContext<'_>,
@@ -161,7 +164,11 @@ pub(crate) fn leases(
             left_ms: cx.replica.lease_left_ms(lease),
             first_key: Bytes::copy_from_slice(first_key),
             keys: keys.take(MAX_COUNTED_KEYS).count() as u32,
-            user: store.lease_owner(lease.id).filter(|_| is_root).map_or_default(str::to_owned),
+            user: if is_root {
+                store.lease_owner(lease.id).map_or_default(str::to_owned)
+            } else {
+                String::new()
+            },
         }
     };
 
@@ -170,7 +177,9 @@ pub(crate) fn leases(
         if request.limit == 0 { max_leases } else { max_leases.min(request.limit as usize) };
     let (leases, next) = {
         let mut rest = store.leases_from(request.from);
-        (rest.by_ref().take(limit).map(describe).collect(), rest.next().map_or(0, |lease| lease.id))
+        let leases = rest.by_ref().take(limit).map(describe).collect();
+        let next = rest.next().map_or(0, |lease| lease.id);
+        (leases, next)
     };
     let response = v1::LeasesResponse { leases, next, count: store.leases().len() as u64 };
     cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;

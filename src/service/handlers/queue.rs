@@ -5,9 +5,9 @@
 //! Every other candidate waits for the deletion of the key just before its own, so a release wakes
 //! only one candidate.
 //!
-//! A call that ends without the lock withdraws its claim on the key (`store/lease/lock_claims.rs`).
-//! That deletes the key even if it is first in the queue. A shutdown waits up to a second for such
-//! withdrawals.
+//! A retried call uses the same key as the call before it, so a call must not simply delete its key. Instead each call logs a *claim*, which says that it needs the key (`store/lease/lock_claims.rs`). A call that ends without the lock logs a *withdrawal* of its claim. Withdrawing the last claim deletes the key, even if it is first in the queue. A shutdown waits up to a second for such withdrawals.
+//!
+//! A claim with an unknown outcome could reach the log after its withdrawal. That withdrawal therefore raises the store's *epoch*, a counter, and the store ignores claims that name an earlier epoch.
 //!
 //! The key stays if the response was lost or the member has crashed. So after a failed call, a
 //! client must repeat the call or revoke its lease.
@@ -118,11 +118,9 @@ pub(crate) struct LockCandidate<R> {
     /// value.
     value: Option<Bytes>,
     stage: LockStage,
-    /// The id of the call's claim on its key. It is assigned at the first attempt to join the
-    /// queue.
+    /// The id under which the store notes that this call needs the key. It is assigned at the first attempt to join the queue.
     claim_id: Option<u64>,
-    /// The store's claim epoch when the call last proposed its claim. The claim has no effect in a
-    /// later epoch.
+    /// The store's claim epoch when the call last proposed to join the queue. The store ignores that proposal if its epoch has been raised since.
     epoch: u64,
     /// True if an earlier call created the key. If that key is deleted while the lease still
     /// exists, this call joins the queue again instead of failing.
@@ -188,8 +186,7 @@ impl<R> LockCandidate<R> {
         );
         leader_key.key = [&self.queue.prefix, id.as_bytes()].concat().into();
         let (_, CommandEffect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
-            // The claim had no effect, because another call's withdrawal has begun a new epoch.
-            // Claim again in the next time slice.
+            // The store ignored the command, because another call has raised the claim epoch since it was built. Build and propose it again in the next run.
             return Err(Suspend::Yield);
         };
 
@@ -208,8 +205,7 @@ impl<R> LockCandidate<R> {
     fn claim(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Command> {
         let LeaderKey { key, lease, .. } = self.leader_key.clone();
         let claim = LockClaim { key, lease, value: self.value.clone(), ..LockClaim::default() };
-        // Run the checks and the admission of the equivalent transaction. Its command is not
-        // needed.
+        // Validate the equivalent transaction, and reserve the budgets for its cost. Its command is not needed.
         txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
         self.claim_id = self.claim_id.or_else(|| claims.open(cx.replica));
@@ -228,8 +224,7 @@ impl<R> LockCandidate<R> {
             LockStage::Granted => state.is_cancelled,
             LockStage::Searching { .. } | LockStage::Behind(_) | LockStage::First { .. } => true,
         };
-        // A claim with an unknown outcome may reach the log after this withdrawal. Raising the
-        // epoch makes it ineffective.
+        // If the command that joins the queue has an unknown outcome, it may reach the log after this withdrawal, and its key would then stay. So raise the epoch, which makes the store ignore that command.
         let min_epoch = if state.is_write_unresolved { self.epoch.saturating_add(1) } else { 0 };
         let withdrawal = ClaimWithdrawal { key: self.leader_key.key.clone(), id, min_epoch };
         (is_queued || state.is_write_unresolved).then(|| Command::Withdraw(Box::new(withdrawal)))
@@ -237,6 +232,7 @@ impl<R> LockCandidate<R> {
 }
 
 impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
+    /// Advances the call by one [`LockStage`]. After joining, each run first checks that the candidate's key still exists.
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>> {
         match &self.stage {
             LockStage::Joining => match self.join(cx) {

@@ -1,7 +1,6 @@
 //! Handles `etcdserverpb.KV/Range`.
 //!
-//! A large range collects its versions over many time slices, and is then sent in chunks
-//! (`chunked_response.rs`).
+//! A *plain get* reads the current version of one key, and responds at once. Any other range first *collects* references to its keys' versions. A large range does so over many *time slices* (bounded runs, between which other calls run), and is then sent in *chunks* (`chunked_response.rs`). Meanwhile a *hold* keeps the store from freeing its revision.
 
 use super::chunked_response::{COLLECTED_BYTES, ChunkedResponse};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
@@ -38,8 +37,7 @@ pub(crate) fn range(
         bytes += limits.chunk_bytes + max_keys * COLLECTED_BYTES;
     }
     if let Err(wait) = cx.reserve(BudgetKind::ResponseBytes, bytes) {
-        // Drop the collected versions, so that the call pins no memory while it waits. The next run
-        // reads them again.
+        // Drop the collected versions, so that the call keeps no memory in use while it waits. The next run reads them again.
         cx.replica.reader().end_read(&mut reading);
         return Err(wait);
     }
@@ -121,8 +119,7 @@ struct LargeRange {
 impl LargeRange {
     fn begin_sending(&mut self, cx: &mut HandlerContext<'_>) {
         self.sending = self.collecting.take().map(|reading| {
-            // The hold makes the collected versions count as history. If the store needs that
-            // memory, it drops the hold and the call ends.
+            // The collected versions stay in memory even if their keys are overwritten. The hold makes the store count that memory as history. If the store needs the memory, it drops the hold and the call ends.
             let hold = cx.replica.reader().hold(reading.revision(), ReaderKind::Client);
             (ChunkedResponse::of_range(reading, cx.replica.header()), hold)
         });
@@ -150,7 +147,11 @@ impl CallStream<RangeRequest, RangeChunk> for LargeRange {
     }
 
     fn close(&mut self, cx: &mut HandlerContext<'_>) {
-        self.collecting.iter_mut().for_each(|reading| cx.replica.reader().end_read(reading));
-        self.sending.iter().for_each(|(_, hold)| cx.replica.reader().release(hold));
+        if let Some(reading) = &mut self.collecting {
+            cx.replica.reader().end_read(reading);
+        }
+        if let Some((_, hold)) = &self.sending {
+            cx.replica.reader().release(hold);
+        }
     }
 }

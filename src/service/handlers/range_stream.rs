@@ -1,5 +1,6 @@
-//! Handles `etcdserverpb.KV/RangeStream`: counts the keys of a range, and then sends them a page at
-//! a time. Unlike `Range`, it has no size limit.
+//! Handles `etcdserverpb.KV/RangeStream`: counts the keys of a range, and then sends them a *page* (a bounded number) at a time. Unlike `Range`, it has no size limit.
+//!
+//! The pages come from a *view*, which is the store at one revision while writes continue. The view starts at the range's first key and has no end, so the count says where to stop.
 
 use prost::Message;
 
@@ -56,12 +57,12 @@ struct RangePageStream {
 }
 
 impl RangePageStream {
+    /// Continues to count the keys of the range, and yields until that is done. Then sets `summary` and `remaining_keys`.
     fn count(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         if !cx.replica.reader().advance_read(&mut self.counting, cx.shared.limits.keys_per_slice)? {
             return Err(Suspend::Yield);
         }
-        // If its versions were freed, the count has restarted at another revision, and no longer
-        // matches the view that the pages come from.
+        // If the store has freed the versions that were being counted, the count has restarted at a newer revision. It then no longer matches the keys that are sent.
         if !cx.replica.store().is_open(&self.view)
             || self.counting.revision() != self.view.revision()
         {
@@ -96,7 +97,12 @@ impl CallStream<RangeRequest, RangeStreamResponse> for RangePageStream {
             return Err(Suspend::Yield);
         }
 
-        let summary = self.summary.clone().filter(|_| self.remaining_keys == 0).unwrap_or_default();
+        // Only the last response has the header and the count.
+        let summary = if self.remaining_keys == 0 {
+            self.summary.clone().unwrap_or_default()
+        } else {
+            RangeResponse::default()
+        };
         let part = RangeResponse {
             kvs: messages(&self.page, KeyValueContent::keys_only_if(self.keys_only)),
             ..summary

@@ -162,6 +162,7 @@ impl DescriptorRegistry {
             return Err(not_found(format!("there is no file {name}")));
         }
         let mut names = vec![name];
+        // `names` is also the work list: the imports of the files from `next` on are still to be added.
         let mut next = 0;
         while next < names.len() {
             for import in &self.files[names[next]].imports {

@@ -1,5 +1,6 @@
-//! Handles `mokv.v1.Admin/Top`: collects the load reports of all members (`record/counters.rs`),
-//! and adds them up.
+//! Handles `mokv.v1.Admin/Top`: collects the load reports of all members (`record/counters.rs`), and adds them up for the command `mokv top`.
+//!
+//! A report has a *row* for each of the busiest clients, prefixes and keys. A row holds rates per second, and one call as an example.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

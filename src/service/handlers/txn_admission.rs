@@ -1,5 +1,6 @@
-//! Validates a write transaction, and reserves the budgets for its estimated cost before it is
-//! proposed.
+//! Validates a write transaction, and reserves the budgets for its estimated cost before it is proposed. This is called its *admission*.
+//!
+//! A *budget* is a limited resource that clients share. A transaction needs two: one for the keys that it will visit when it is applied, which bounds the delay of the writes behind it, and one for the memory of its response. Estimating a large transaction needs a *time slice*, which is the call's turn for a bounded amount of work.
 
 use prost::Message;
 
@@ -10,11 +11,9 @@ use crate::service::error::Error;
 use crate::store::{TxnCost, TxnLimits, check_txn, deletes_own_put, is_read_only};
 use crate::types::{Command, StoreFormat};
 
-/// The maximum number of in-flight transactions whose cost could not be estimated reliably. Each is
-/// charged at least the key budget divided by this number.
+/// The maximum number of in-flight transactions whose cost could not be estimated reliably. To enforce that, each is charged at least the budget for visited keys divided by this number.
 const MAX_UNCERTAIN_TXNS: usize = 64;
-/// The maximum size of a write that is encoded before its admission. It must be small, because no
-/// budget counts that encoded copy.
+/// The maximum size of a write that is encoded before it has reserved any memory. It must be small, because no budget counts that encoded copy.
 pub(crate) const MAX_ENCODED_BYTES: usize = 8 << 10;
 
 /// Returns the encoding of a small transaction with writes, if it passes the checks of [`command`].
@@ -43,9 +42,7 @@ pub(super) fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error
     if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
-/// Returns whether a transaction uses only the current versions of single keys, and copies no
-/// value. Its cost then hardly depends on the writes before it, so it can be admitted in a group
-/// with them.
+/// Returns whether a transaction uses only the current versions of single keys, and copies no value. Its cost then hardly depends on the writes before it. So it can be estimated and proposed together with those writes, before they are applied.
 pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
     let is_single = |operation: &RequestOp| match &operation.request {
         Some(Request::RequestRange(range)) => range.range_end.is_empty() && range.revision <= 0,
@@ -64,8 +61,7 @@ pub(crate) fn likely_key(request: &TxnRequest) -> Option<&[u8]> {
     Some(&request.compare.first()?.key)
 }
 
-/// Estimates the cost of a transaction within `max_work`. Unless the transaction is small, first
-/// waits for a time slice.
+/// Estimates the cost of a transaction. Returns `None` if the cost is near or above the limit for one transaction, or if estimating takes more than `max_work`. Unless the transaction is small, first waits for a time slice (the call's turn for longer work).
 pub(super) fn estimate(
     request: &TxnRequest,
     max_work: usize,

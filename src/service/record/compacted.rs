@@ -1,9 +1,6 @@
 //! Rate-limits the log lines for watches that end as compacted.
 //!
-//! A restore ends all watches at once, and the operator must learn which clients to restart. So a
-//! client with many watches, or a client that retries in a loop, must not crowd out the lines of
-//! other clients. The lines per minute are limited for each connection, for each address, and in
-//! total. A final line counts the watches that were left out.
+//! A watch *ends as compacted* if the events that it needs are no longer in the store. Restoring a backup ends all watches in this way, and the operator must learn which clients to restart. So a client with many watches, or a client that retries in a loop, must not crowd out the lines of other clients. The lines per minute are limited for each connection, for each address, and in total. A final line counts the watches that were left out.
 
 use std::net::SocketAddr;
 

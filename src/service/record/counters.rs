@@ -1,5 +1,6 @@
-//! Counts this member's calls by client, prefix and key, while `mokv top` requests these
-//! statistics.
+//! Counts this member's calls by client, prefix and key, while the command `mokv top` requests these statistics.
+//!
+//! Each of the three tables has a *row* for each client, prefix or key. A row holds its *load* (calls, bytes, milliseconds and errors), and one *sample* call as an example. A *span* is a key or a range of keys that a request names.
 //!
 //! All amounts decay each second, and so does the time span that they cover. Their quotient is a
 //! moving average that is accurate from the first second on.
@@ -63,7 +64,7 @@ impl CallCounters {
         &mut self,
         sample: CallSample<'_>,
         request: &Request,
-        usage: CallLoad,
+        load: CallLoad,
     ) {
         let mut spans = SmallVec::<KeySpan<'_>, 2>::new();
         visit_spans(request, &mut |span| {
@@ -72,7 +73,7 @@ impl CallCounters {
             }
         });
 
-        self.total.add(usage);
+        self.total.add(load);
         self.write_client_name(sample);
         let example = match spans.first() {
             Some(span) => CallSample {
@@ -82,9 +83,9 @@ impl CallCounters {
             },
             None => sample,
         };
-        self.clients.add(&self.name, usage, example);
+        self.clients.add(&self.name, load, example);
 
-        let share = usage.scaled(1.0 / spans.len().max(1) as f64);
+        let share = load.scaled(1.0 / spans.len().max(1) as f64);
         for KeySpan { key, range_end, .. } in &spans {
             let prefix = range_prefix(key, range_end).map(truncate_key);
             let name = prefix.unwrap_or(truncate_key(key));
@@ -105,14 +106,14 @@ impl CallCounters {
         self.covered_ms += (now_ms - self.reported_ms) as f64;
         self.reported_ms = now_ms;
 
-        let rates = |usage: CallLoad| {
-            let [calls, bytes, ms, errors] = usage.scaled(1000.0 / self.covered_ms).0;
+        let rates = |load: CallLoad| {
+            let [calls, bytes, ms, errors] = load.scaled(1000.0 / self.covered_ms).0;
             Some(v1::Rates { calls, bytes, seconds: ms / 1000.0, errors })
         };
         let rows = |table: &LoadTable, name: fn(&LoadRow) -> Vec<u8>| {
             let row = |row: &LoadRow| v1::TopRow {
                 name: name(row).into(),
-                rates: rates(row.usage),
+                rates: rates(row.load),
                 example: Some(row.example().describe(auth)),
             };
             table.top_rows(REPORTED_ROWS).into_iter().map(row).collect()
@@ -142,8 +143,7 @@ impl CallCounters {
         report
     }
 
-    /// Writes the name of a client's row into `self.name`. The name omits the port, because many
-    /// programs open a new connection for each call.
+    /// Writes the name of a client's row into `self.name`: its IP address, user, user agent and certificate name. The name omits the port, because many programs open a new connection for each call.
     fn write_client_name(&mut self, CallSample { identity, user, .. }: CallSample<'_>) {
         let ip = identity.addr.map_or(0, |addr| match addr.ip() {
             std::net::IpAddr::V4(ip) => ip.to_bits().into(),

@@ -1,4 +1,6 @@
-//! Defines the record of an ended call.
+//! Defines the *record* of an ended call: the description of it that goes to the logs.
+//!
+//! A record divides the call's duration by what it waited for. A *budget* is a limited resource that clients share, such as memory for responses. The *admission* of a write is the moment at which the replica has capacity for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -103,8 +105,7 @@ pub(in crate::service) struct CallTrace {
     pub(in crate::service) times: CallTimes,
     /// The time at which the call's current wait began.
     pub(in crate::service) since_ms: u64,
-    /// The recorder's total time of apply lag when the current wait began. Its increase during the
-    /// wait is attributed to the store.
+    /// The total time for which committed entries had waited to be applied on this member, as of the start of the current wait. The amount by which that total grows during the wait counts as `store_ms`.
     pub(in crate::service) behind_ms: u64,
     pub(in crate::service) response_bytes: u64,
     /// The client has sent a request on its stream.

@@ -1,12 +1,14 @@
-//! Describes ended calls for the logs and for `mokv top`: who made them, what they named, how they
-//! ended, and where their time went.
+//! Describes ended calls: who made them, what they named, how they ended, and where their time went. Such a description is a *record*. It goes to the logs, and calls are also counted for `mokv top`, the command that shows who causes the load.
 //!
-//! ```text
-//!                     +── while `mokv top` runs ────────> counters ──> Admin/Top
-//!   a call ends ──────+── if it was slow ── slow ───────> the log
-//!                     +── a change of users or members ─> the log <── compacted ── a watch ends as compacted
-//!                     +── a write, or a rejection ──────> the audit log <── a lease expires
-//! ```
+//! | event | goes to | module |
+//! |---|---|---|
+//! | any call ends while `mokv top` runs | the counters that `Admin/Top` reports | `counters`, `table` |
+//! | a slow call ends | the log | `slow` |
+//! | a change of users or members ends | the log | |
+//! | a watch ends because its events are compacted | the log | `compacted` |
+//! | a write ends, a call is rejected, or a lease expires | the audit log | |
+//!
+//! `ended` defines the record, and `subject` extracts the keys and names from a request.
 //!
 //! A call that goes to none of these outputs costs only a few comparisons. A record never contains
 //! a value, a password or a token.

@@ -1,4 +1,6 @@
-//! Extracts what a request refers to, for its log record: keys, users, roles, members and leases.
+//! Extracts what a request refers to: keys, users, roles, members and leases.
+//!
+//! This is the *subject* of the call's *record*, which is the description of an ended call in the logs. A *span* is a key or a range with the operation on it. A *fact* is any other detail, as a name and a value.
 
 use std::borrow::Cow;
 
@@ -162,7 +164,9 @@ impl CallSubject {
             }
             (CommandEffect::Txn(response), _) => {
                 if let Some(txn) = txn_of(request) {
-                    (self.spans, self.omitted) = Default::default();
+                    // List only the writes of the branch that was executed.
+                    self.spans = Vec::new();
+                    self.omitted = 0;
                     visit_txn(txn, Some(response), &mut |span| self.add_unless_read(span));
                 }
                 let (puts, deleted) = count_changes(response);
@@ -170,6 +174,7 @@ impl CallSubject {
                 puts + deleted > 0
             }
             (CommandEffect::Changed, Request::LeaseRevoke(_)) => {
+                // The events of the revocation's revision are the deletes of the lease's keys.
                 let from = |revision| store.events_from(EventCursor::at(revision));
                 let count = from(applied.revision).len() - from(applied.revision.next()).len();
                 self.add_deletes(applied.revision, count, store);
@@ -313,7 +318,9 @@ fn count_changes(response: &TxnResponse) -> (u64, u64) {
         Some(Answer::ResponseTxn(inner)) => count_changes(inner),
         Some(Answer::ResponseRange(_)) | None => (0, 0),
     });
-    counts.fold((0, 0), |sum, count| (sum.0 + count.0, sum.1 + count.1))
+    counts.fold((0, 0), |(all_puts, all_deleted), (puts, deleted)| {
+        (all_puts + puts, all_deleted + deleted)
+    })
 }
 
 /// Returns the details of a request other than its keys, as name and value.

@@ -1,4 +1,4 @@
-//! Finds the names (clients, prefixes or keys) with the highest load, in a table of fixed size.
+//! Finds the names (clients, prefixes or keys) with the highest load, in a table of fixed size, for the command `mokv top`. The table has a *row* for each name, with its load and one call as an example.
 //!
 //! Load has four metrics: calls, bytes, time and errors. When the table is full, only the top rows
 //! by each metric are kept. Hundreds of new names arrive between two such evictions, so a name with
@@ -45,7 +45,7 @@ pub(super) struct LoadTable(HashTable<LoadRow>);
 /// The load of one name, with an example of the calls that cause it.
 pub(super) struct LoadRow {
     pub(super) name: SmallVec<u8, 32>,
-    pub(super) usage: CallLoad,
+    pub(super) load: CallLoad,
     identity: Arc<ClientIdentity>,
     user: UserId,
     method: Method,
@@ -69,19 +69,21 @@ impl CallLoad {
         CallLoad(self.scaled(factor).0.map(|amount| if amount < MIN_AMOUNT { 0.0 } else { amount }))
     }
 
+    /// Returns the calls and the bytes as one number, measured in calls.
     fn weight(self) -> f64 {
-        self.0[0] + self.0[1] / CALL_BYTES
+        let [calls, bytes, ..] = self.0;
+        calls + bytes / CALL_BYTES
     }
 }
 
 impl LoadTable {
-    pub(super) fn add(&mut self, name: &[u8], usage: CallLoad, sample: CallSample<'_>) {
+    pub(super) fn add(&mut self, name: &[u8], load: CallLoad, sample: CallSample<'_>) {
         if let Some(row) = self.0.find_mut(hash(name), |row| *row.name == *name) {
-            return row.add(usage, sample);
+            return row.add(load, sample);
         }
         if self.0.len() == MAX_ROWS {
             let mut rows = Vec::from_iter(self.0.drain());
-            keep_top_rows(&mut rows, KEPT_ROWS, |row| row.usage);
+            keep_top_rows(&mut rows, KEPT_ROWS, |row| row.load);
             rows.into_iter().for_each(|row| self.insert(row));
         }
         let CallSample { identity, user, method, key, range_end } = sample;
@@ -89,10 +91,10 @@ impl LoadTable {
         let key = key.to_vec();
         let range_end = range_end.to_vec();
         let name = SmallVec::from(name);
-        let example_margin = usage.weight();
+        let example_margin = load.weight();
         self.insert(LoadRow {
             name,
-            usage,
+            load,
             identity,
             user,
             method,
@@ -106,16 +108,16 @@ impl LoadTable {
     /// negligible.
     pub(super) fn decay(&mut self, factor: f64) {
         self.0.retain(|row| {
-            row.usage = row.usage.decayed(factor);
+            row.load = row.load.decayed(factor);
             row.example_margin = row.example_margin * factor;
-            row.usage.weight() >= MIN_AMOUNT
+            row.load.weight() >= MIN_AMOUNT
         });
     }
 
     /// Returns a set of rows that includes the top `count` rows by each metric.
     pub(super) fn top_rows(&self, count: usize) -> Vec<&LoadRow> {
         let mut rows = Vec::from_iter(&self.0);
-        keep_top_rows(&mut rows, count, |row| row.usage);
+        keep_top_rows(&mut rows, count, |row| row.load);
         rows
     }
 
@@ -130,12 +132,13 @@ impl LoadRow {
         CallSample { identity, user: *user, method: *method, key, range_end }
     }
 
-    fn add(&mut self, usage: CallLoad, sample: CallSample<'_>) {
-        self.usage.add(usage);
+    /// Adds the load of a call, and makes that call the example if other calls now outweigh the current example.
+    fn add(&mut self, load: CallLoad, sample: CallSample<'_>) {
+        self.load.add(load);
         let is_alike = Arc::ptr_eq(&self.identity, sample.identity)
             && (self.user, self.method) == (sample.user, sample.method)
             && self.key == sample.key;
-        self.example_margin += if is_alike { usage.weight() } else { -usage.weight() };
+        self.example_margin += if is_alike { load.weight() } else { -load.weight() };
         if self.example_margin < 0.0 {
             self.identity = Arc::clone(sample.identity);
             self.user = sample.user;
@@ -153,13 +156,14 @@ fn hash(name: &[u8]) -> u64 {
     FixedState::default().hash_one(name)
 }
 
-fn keep_top_rows<T>(rows: &mut Vec<T>, count: usize, usage: impl Fn(&T) -> CallLoad) {
+/// Keeps the top `count` rows by the first metric, then the top `count` of the remaining rows by the second metric, and so on. Drops all other rows.
+fn keep_top_rows<T>(rows: &mut Vec<T>, count: usize, load: impl Fn(&T) -> CallLoad) {
     let mut kept = 0;
     for amount in 0..CallLoad::default().0.len() {
         let rest = &mut rows[kept..];
         if rest.len() > count {
             rest.select_nth_unstable_by(count, |a, b| {
-                usage(b).0[amount].total_cmp(&usage(a).0[amount])
+                load(b).0[amount].total_cmp(&load(a).0[amount])
             });
         }
         kept += count.min(rest.len());
@@ -179,7 +183,7 @@ mod tests {
     fn the_top_row_of_each_metric_outlasts_any_number_of_other_names() {
         let mut table = LoadTable::default();
         let identity = Arc::default();
-        let mut add = |name: &[u8], usage| table.add(name, CallLoad(usage), sample(&identity, &[]));
+        let mut add = |name: &[u8], load| table.add(name, CallLoad(load), sample(&identity, &[]));
         add(b"large", [1.0, 1e6, 1.0, 0.0]);
         add(b"slow", [1.0, 10.0, 900.0, 0.0]);
         add(b"failing", [1.0, 10.0, 1.0, 1.0]);
@@ -193,7 +197,7 @@ mod tests {
         let top_rows = table.top_rows(1);
         let names = Vec::from_iter(top_rows.iter().map(|row| &row.name[..]));
         assert_eq!(names, [&b"hot"[..], b"large", b"slow", b"failing"]);
-        assert_eq!(top_rows[0].usage.0[0], 1000.0);
+        assert_eq!(top_rows[0].load.0[0], 1000.0);
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Batches the reads of single keys, so that the work on the service's executor does not grow with
-//! their number.
+//! Batches gets (reads of single keys), so that the service's work does not grow with their number.
+//!
+//! The *service* runs on the first executor (thread), and has the store. A *worker* is any other executor. Each worker has some of the connections, and a *shard*: a copy of the current versions of some keys. It is the *owner* of those keys. The service *admits* a batch by checking its caller and waiting for a read index. The words on the arrows are variants of `ExecutorMessage`:
 //!
 //! ```text
 //!   connection's worker       service                          owner of the keys
@@ -10,9 +11,7 @@
 //!   Reopen ─────────────────> an ordinary call for each forbidden key, and each value beyond the worker's budget
 //! ```
 //!
-//! The first get of a batch is an ordinary call, and its checks apply to the whole batch
-//! (`dispatch/batches.rs`). Stale gets take the same path without the read index, so they see every
-//! write that this member has acknowledged.
+//! The first get of a batch is an *ordinary call*, which runs its own handler in the service. Its checks apply to the whole batch (`dispatch/batches.rs`). Stale (serializable) gets take the same path without the read index, so they see every write that this member has acknowledged.
 
 use std::sync::Arc;
 
@@ -40,12 +39,11 @@ pub struct GetBatch {
     pub(in crate::service) request_ms: u32,
 }
 
-/// The admitted gets of one batch whose keys belong to the same shard. There is at least one.
+/// The gets of one batch that have passed the service's checks, and whose keys the same executor looks up. There is at least one.
 #[derive(Debug)]
 pub struct ShardGets {
     pub(in crate::service) gets: Vec<BatchedGet>,
-    /// The response header. It describes the store after all changes that the owner receives before
-    /// these gets.
+    /// The response header. It describes the state of the store in which the keys are looked up. The executor that looks them up receives all changes up to that state first.
     pub(in crate::service) header: ResponseHeader,
     /// The key ranges that the caller may read, as of `header`.
     pub(in crate::service) readable: ReadableKeys,
@@ -59,9 +57,18 @@ pub struct ShardGets {
 pub(in crate::service) struct BatchedGet {
     pub(in crate::service) id: CallId,
     pub(in crate::service) envelope: Arc<CallEnvelope>,
-    /// The result of the look-up: `Some(None)` if the key does not exist. It stays `None` if the
-    /// caller may not read the key.
-    version: Option<Option<Version>>,
+    /// The result of the look-up.
+    lookup: KeyLookup,
+    }
+
+    /// The result of looking up the key of a get.
+    #[derive(Debug, Default)]
+    enum KeyLookup {
+    /// The key was not looked up, because its turn has not come or the caller may not read it.
+    #[default]
+    NotDone,
+    /// The key was looked up. It has this current version, or does not exist.
+    Done(Option<Version>),
 }
 
 impl BatchedGet {
@@ -75,7 +82,7 @@ impl BatchedGet {
             Request::Range(range) => is_plain_get(range) && check_range(range).is_ok(),
             _ => false,
         };
-        if is_valid { Ok(BatchedGet { id, envelope, version: None }) } else { Err(envelope) }
+        if is_valid { Ok(BatchedGet { id, envelope, lookup: KeyLookup::NotDone }) } else { Err(envelope) }
     }
 
     /// Takes the result for the client. Returns `None` if the caller may not read the key.
@@ -83,7 +90,8 @@ impl BatchedGet {
         &mut self,
         header: ResponseHeader,
     ) -> Option<Result<Response, Error>> {
-        Some(match (&self.envelope.request, self.version.take()?) {
+        let KeyLookup::Done(version) = std::mem::take(&mut self.lookup) else { return None };
+        Some(match (&self.envelope.request, version) {
             (Request::Range(range), version) => {
                 Ok(Response::Range(point_response(range, version, header)))
             }
@@ -131,7 +139,7 @@ impl ShardGets {
         self.gets[0].id.executor.into()
     }
 
-    /// Looks up the keys that the caller may read.
+    /// Looks up, with `find`, the keys that the caller may read. `prefetch` loads the next few keys into the CPU cache.
     pub(in crate::service) fn look_up<'a>(
         &mut self,
         prefetch: impl Fn(&[BatchedGet]),
@@ -141,7 +149,7 @@ impl ShardGets {
             prefetch(gets);
             for get in gets {
                 if self.readable.contains(get.key()) {
-                    get.version = Some(find(get.key()).cloned());
+                    get.lookup = KeyLookup::Done(find(get.key()).cloned());
                 }
             }
         }

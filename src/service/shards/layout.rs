@@ -1,4 +1,6 @@
-//! Divides connections and keys among the executors.
+//! Divides connections and keys among the executors, which are the server's threads.
+//!
+//! The first executor runs the *service*, which has the store and executes the calls. The others are *workers*. Each key has one *owner*, which looks it up for reads of single keys. A worker keeps a copy of the keys that it owns, called its *shard*.
 
 use std::hash::BuildHasher;
 use std::ops::Range;
@@ -7,8 +9,7 @@ use foldhash::quality::FixedState;
 
 use crate::service::call_id::SERVICE_EXECUTOR;
 
-/// With at least this many executors, the first one gets no connections or shard, and only orders
-/// and applies writes. With fewer, it would be underused.
+/// With at least this many executors, the first one gets no connections and no share of the key look-ups, and only orders and applies writes. With fewer executors, that would leave it underused.
 const DEDICATED_FROM: usize = 4;
 
 /// The roles of a server's executors.
@@ -31,7 +32,7 @@ impl ExecutorLayout {
         if self.executors < DEDICATED_FROM { 0..self.executors } else { self.workers() }
     }
 
-    /// Returns the executor whose shard has `key`.
+    /// Returns the executor that looks up `key` for reads of single keys.
     #[must_use]
     pub fn owner(self, key: &[u8]) -> usize {
         let owners = self.serving();

@@ -1,5 +1,7 @@
 //! Sends events to the watch streams that the service has offloaded to this worker (`offload.rs`).
 //!
+//! The *service* runs on the first executor (thread), and has the store. A *worker* is any other executor. The service *offloads* a busy watch stream by handing it to the worker that has its connection, and then sends that worker all events in *batches*. The worker *returns* a stream to make the service run it again. A client's *credit* is the signal that it has taken the previous response. The worker's *budget* is its memory limit for events and responses.
+//!
 //! ```text
 //!   a batch of events ── index ──> the queue of each stream ── its client's credit ──> a response
 //! ```
@@ -26,9 +28,7 @@ use crate::service::watchers::{WatcherRegistry, WatcherSlot};
 use crate::store::{StoreEvent, StoreEvents};
 use crate::types::Revision;
 
-/// The streams are returned to the service after this many consecutive batches without a matching
-/// event. The threshold rises by one for each stream, because returning a stream costs about as
-/// much as a batch.
+/// The worker returns its watch streams to the service after this many consecutive batches of events that none of them wants. The threshold rises by one for each stream, because returning a stream costs about as much as receiving a batch.
 const QUIET_BATCHES: usize = 8;
 
 /// A stream's queue may grow to the worker's budget divided by this number, or to
@@ -40,15 +40,14 @@ const CROWDED_DIVISOR: usize = 2;
 
 /// The watch streams that are offloaded to one worker, with their queued events.
 pub(super) struct EventRelay {
-    /// The watchers of all streams. They always stay parked, and serve only as an index from keys
-    /// to streams.
+    /// The watchers of all streams. The registry serves only as an index from keys to streams, so its watchers are never woken.
     watchers: WatcherRegistry<CallId>,
     streams: BTreeMap<CallId, RelayQueue>,
     /// The header of the last batch.
     header: ResponseHeader,
     /// The total size of the events in all queues.
     pub(super) queued_bytes: usize,
-    /// The first needed revision that was last reported to the service.
+    /// The oldest revision that any stream still needs, as last reported to the service.
     reported: Revision,
     /// The number of batches since a stream was last added or had an event.
     quiet_batches: usize,
@@ -86,8 +85,7 @@ impl RelayQueue {
 
     /// Returns whether the queue exceeds its own limit.
     fn is_too_long(&self, limits: &ClientLimits) -> bool {
-        // A response must end with a whole revision. If that could exceed the size at which a
-        // response needs fragments, allow no burst, because only the service can send fragments.
+        // A response must end with a whole revision, so it can exceed the chunk size by one revision. A response above `max_relayed_bytes` may need etcd's fragments, which only the service can send. If that could happen, allow no larger queue, so that the stream is returned to the service.
         let may_need_fragments =
             limits.chunk_bytes + self.revision_bytes > limits.max_relayed_bytes();
         let burst_bytes = if may_need_fragments { 0 } else { limits.shard_bytes / BURST_DIVISOR };
@@ -194,7 +192,7 @@ impl EventRelay {
             .events
             .pop_front_if(|(_, next)| bytes < max_bytes || next.version.revision() == last)
         {
-            bytes = bytes + size(&event);
+            bytes += size(&event);
             last = event.version.revision();
             taken.push((slot, event));
         }
@@ -207,6 +205,7 @@ impl EventRelay {
         self.queued_bytes -= bytes;
         self.watchers.sent_events += taken.len() as u64;
 
+        // If events remain, the header must name the last revision in this response. Otherwise free the queue's memory.
         let mut header = self.header;
         match queue.events.is_empty() {
             true => queue.events = VecDeque::new(),
@@ -218,8 +217,8 @@ impl EventRelay {
         let mut taken = taken.into_iter().peekable();
         let mut chunks = Vec::new();
         while let Some(&(slot, _)) = taken.peek() {
-            let events =
-                std::iter::from_fn(|| taken.next_if(|next| next.0 == slot)).map(|pair| pair.1);
+            let events = std::iter::from_fn(|| taken.next_if(|(next_slot, _)| *next_slot == slot))
+                .map(|(_, event)| event);
             let events: StoreEvents = events.collect();
             let state = &mut self.watchers[slot].state;
             state.record_events(events.last().expect("the slot has one").version.revision());
@@ -261,12 +260,14 @@ impl EventRelay {
         has_progress.then_some(RelayReport { executor, needed, sent_events })
     }
 
+    /// Returns the first revision whose events the stream of `queue` has not sent.
     fn first_unsent(&self, queue: &RelayQueue) -> Revision {
         let next = Revision(self.header.revision.cast_unsigned()).next();
         queue.events.front().map_or(next, |(_, event)| event.version.revision())
     }
 }
 
+/// Returns the most bytes that an event can add to a response.
 fn size(event: &StoreEvent) -> usize {
     event.max_bytes() + RESPONSE_OVERHEAD_BYTES
 }

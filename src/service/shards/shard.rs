@@ -1,9 +1,12 @@
-//! Implements the part of the service that runs on a worker. It batches the gets and the small
-//! writes of the worker's connections (`gets.rs`, `writes.rs`), looks up gets in its shard of the
-//! keys, and sends the events of busy watch streams (`relay.rs`).
+//! Implements the part of the service that runs on a worker.
 //!
-//! A worker has no information on the leader or on users. It never waits for memory: a response
-//! that does not fit in its own budget is left to the service.
+//! The *service* runs on the first executor (thread), has the store, and executes the calls. A *worker* is any other executor. It has some of the client connections, and takes work off the service in three ways:
+//!
+//! - It collects gets (reads of one key) into *batches*, and small writes into *groups* (`gets.rs`, `writes.rs`). A batch or group is *open* until the worker sends it to the service, at the latest in [`WorkerShard::flush`].
+//! - It looks up gets in its *shard*, which is a copy of the current versions of some keys.
+//! - It sends the events of busy watch streams that the service has *offloaded* to it (`relay.rs`).
+//!
+//! A worker has no information on the leader or on users. It never waits for memory: a response that does not fit in its own memory budget is left to the service.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -22,8 +25,7 @@ use crate::service::offload::RelayBatch;
 use crate::service::response::EncodeResponse;
 use crate::store::{KeyTable, PREFETCH_KEYS, StoreGarbage, Version};
 
-/// The maximum number of open get batches, and of open write groups. It is small because each new
-/// request is compared with all of them.
+/// The maximum number of batches of gets that a worker collects at once, and likewise of groups of writes. It is small because each new request is compared with all of them.
 const MAX_OPEN_BATCHES: usize = 8;
 
 /// The state machine of one worker: its shard of the keys, its open batches, and its offloaded
@@ -43,11 +45,17 @@ pub struct WorkerShard {
     /// most one open group.
     groups: Vec<OpenGroup>,
     relay: EventRelay,
-    /// For each call with an unread response that this worker produced: the response's size, and
-    /// whether it is the call's last.
-    unread: BTreeMap<CallId, (usize, bool)>,
+    /// The responses that this worker has produced and that their clients have not taken yet.
+    unread: BTreeMap<CallId, UnreadResponse>,
     unread_bytes: usize,
     actions: VecDeque<ShardAction>,
+}
+
+/// A response that counts against the worker's memory budget until its client has taken it.
+struct UnreadResponse {
+    bytes: usize,
+    /// True if it is the last response of its call. The service has no call for it, so the worker ends the call itself.
+    is_last: bool,
 }
 
 /// An action that a worker's shard asks its driver to execute.
@@ -90,21 +98,26 @@ impl WorkerShard {
         match input {
             CallInput::Open(envelope) => match BatchedGet::new(id, envelope) {
                 Ok(get) => self.add_get(get),
-                Err(envelope) => self.open(id, envelope),
+                Err(envelope) => self.handle_non_get(id, envelope),
             },
             CallInput::Close | CallInput::Cancel
-                if self.unread.get(&id).is_some_and(|(_, last)| *last) =>
+                if self.unread.get(&id).is_some_and(|response| response.is_last) =>
             {
                 self.output(id, CallOutput::End(Ok(None)));
             }
             CallInput::Cancel => {
-                // Send the open batches first. The service would ignore a cancellation that arrives
-                // before its call.
+                // The request may still be in a batch that was not sent, so send those first. The service would ignore a cancellation that arrives before its call.
                 self.flush();
                 self.forward_to_service(id, input);
             }
-            CallInput::Credit if self.release_response(id) && self.relay.contains(id) => {
-                self.relay_to(id)
+            CallInput::Credit => {
+                // The service handles the credit unless it is for a response of this worker, on a stream that this worker still serves.
+                let was_own_response = self.release_response(id);
+                if was_own_response && self.relay.contains(id) {
+                    self.relay_to(id);
+                } else {
+                    self.forward_to_service(id, input);
+                }
             }
             input => self.forward_to_service(id, input),
         }
@@ -179,11 +192,11 @@ impl WorkerShard {
 
     /// Handles a new call that is not a get: adds it to a group of writes if possible, or else
     /// forwards it to the service.
-    fn open(&mut self, id: CallId, envelope: Arc<CallEnvelope>) {
+    fn handle_non_get(&mut self, id: CallId, envelope: Arc<CallEnvelope>) {
         match GroupableWrite::new(id, envelope, self.limits.txn) {
             Ok(write) => self.add_write(write),
             Err(envelope) => {
-                // Send the client's open group first, so that its writes keep their order.
+                // Send the writes that were collected from this client first, so that its writes keep their order.
                 if envelope.request.method().row().mode == MethodMode::Write {
                     self.close_group_of(envelope.head.client);
                 }
@@ -280,6 +293,7 @@ impl WorkerShard {
         }
     }
 
+    /// Queues a batch of events for the offloaded watch streams, and responds on those whose clients are ready. Returns streams to the service if they are too far behind or get no events.
     fn relay_all(&mut self, batch: &RelayBatch) {
         for id in self.relay.enqueue(batch, self.free_bytes(), &self.limits) {
             if self.relay.is_full(id) {
@@ -313,14 +327,17 @@ impl WorkerShard {
 
     fn respond(&mut self, id: CallId, bytes: usize, output: CallOutput) {
         self.unread_bytes += bytes;
-        self.unread.insert(id, (bytes, matches!(output, CallOutput::Last(_))));
+        let is_last = matches!(output, CallOutput::Last(_));
+        self.unread.insert(id, UnreadResponse { bytes, is_last });
         self.output(id, output);
     }
 
     /// Releases the memory of a call's unread response. Returns false if this worker had produced
     /// none for that call.
     fn release_response(&mut self, id: CallId) -> bool {
-        self.unread.remove(&id).inspect(|(bytes, _)| self.unread_bytes -= bytes).is_some()
+        let Some(response) = self.unread.remove(&id) else { return false };
+        self.unread_bytes -= response.bytes;
+        true
     }
 
     fn output(&mut self, id: CallId, output: CallOutput) {

@@ -1,5 +1,6 @@
-//! Exposes the stateless parts of the write handlers, so that a worker can build the commands and
-//! responses of grouped writes (`writes.rs`).
+//! Builds the commands and responses of small writes without any state of the service.
+//!
+//! The executor (thread) that has a client's connection uses these functions for the writes that it sends to the first executor as a group (`writes.rs`). They call the same code as the handlers of single writes, so both paths give the same results.
 
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::error::Error;
@@ -9,8 +10,7 @@ use crate::service::response::MessageChunk;
 use crate::store::{CommandEffect, TxnLimits};
 use crate::types::Command;
 
-/// Returns the command for a valid put or delete of one key. Returns `None` if the request reads
-/// the key's value, because it then needs a budget.
+/// Returns the command for a valid put or delete of one key. Returns `None` for any other request, and if the request reads the key's value, because it must then reserve memory first.
 pub(super) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
     match request {
         Request::Set(set) => native::set_command(set).ok(),

@@ -1,6 +1,8 @@
 //! Groups the small writes of a worker, so that the service has little more to do for each write
 //! than to apply it.
 //!
+//! The *service* runs on the first executor (thread), and owns the replica. A *worker* is any other executor. A *group* has writes that a worker received in one iteration of its event loop. In the service, a write waits in a *lane*, which is the queue for its kind of write, such as deletes or small puts. A write outside a group is an *ordinary call*, which runs its own handler in the service.
+//!
 //! ```text
 //!   connection's worker                  service (`dispatch/groups.rs`)
 //!   encodes the writes of one iteration
@@ -16,7 +18,7 @@
 //!
 //! Concurrent calls have no guaranteed order. But a program that sends a put and then a delete
 //! without waiting gets that order on a server with one executor, and should not lose it on
-//! several. So a write that cannot join the open group of its address closes that group first.
+//! several. So if a write cannot join the group that is being collected for its address, that group is sent first.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -45,8 +47,7 @@ pub(in crate::service) struct SmallWrite {
     pub(in crate::service) envelope: Arc<CallEnvelope>,
     /// The size of the write's command, not counting the user that the service adds.
     pub(in crate::service) len_bytes: usize,
-    /// True if the request is a transaction. With this flag the service need not read other
-    /// requests, whose memory is in another core's cache.
+    /// True if the request is a transaction. With this flag the service need not look at a request to learn that it is none. That look would be slow, because the request is in another core's cache.
     is_txn: bool,
 }
 

@@ -1,12 +1,9 @@
-//! Ends watches as compacted, and keeps their ids until the client cancels them.
+//! Ends watches as compacted, and keeps their ids until the client cancels them. A watch *ends as compacted* if the events that it needs are no longer in the store.
 //!
 //! In etcd, such a watch exists until the client cancels it, and the cancellation gets a response.
 //! The Node.js library etcd3 waits for that response.
 //!
-//! Some clients never cancel, so the number of kept ids is bounded. A stream keeps as many ids as
-//! it has ever had watches at once, because a restore ends all of them together. Each id retains
-//! [`ID_BYTES`] of its watch's budget, and is evicted if a new watch would not fit otherwise. The
-//! lowest id is evicted first, which for nearly all clients is the oldest.
+//! Some clients never cancel, so the number of kept ids is bounded. A stream keeps as many ids as it has ever had watches at once, because restoring a backup ends all of them together. Each id retains [`ID_BYTES`] of the memory that its watch had reserved, and is evicted if a new watch would not fit otherwise. The lowest id is evicted first, which for nearly all clients is the oldest.
 
 use super::{WatchStream, response};
 use crate::proto::etcdserverpb::WatchResponse;

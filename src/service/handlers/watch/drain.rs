@@ -1,19 +1,17 @@
 //! Sends progress responses before a member ends a watch stream, so that idle watches can resume on
 //! another member.
 //!
-//! A client resumes a watch after the last revision that it has received. If the watched keys have
-//! not changed for long, that revision is compacted. The next member then ends the watch, unless it
-//! can prove that the watch has missed nothing (`resuming.rs`), and its summary of deletes may be
-//! too coarse for that proof.
+//! This final phase of a stream is its *drain*. A client resumes a watch after the last revision that it has received. If the watched keys have not changed for long, that revision is compacted. The next member then ends the watch, unless it can prove that the watch has missed nothing (`resuming.rs`). That member keeps only a summary of compacted deletes, which may be too coarse for the proof.
 //!
 //! So before this member ends a stream, each watch with that risk gets a progress response. The
-//! response has the watch's own id, because the Node.js library fails on -1. Other watches get
+//! response has the watch's own id, because the Node.js library fails on the id -1. Other watches get
 //! none, because some programs read the first event of each response without checking that there is
 //! one.
 //!
-//! ```text
-//!   the scan reaches the store ──> marks and wakes the watchers at risk ──> they read up to a fixed horizon ──> end
-//! ```
+//! 1. The stream waits until the *scan*, which wakes watchers for new events, has reached the revision at which the drain began.
+//! 2. It marks and wakes the watchers that are at risk.
+//! 3. It stops advancing its *horizon*, the last revision that its watchers may read.
+//! 4. It ends once the watchers have read up to the horizon.
 //!
 //! A marked watcher reads like any other watcher. So it gets its unsent events first, and a
 //! progress response never skips an event.
@@ -59,8 +57,7 @@ impl WatchStream {
 
     /// Marks the next watchers that need a progress response.
     ///
-    /// Returns true if earlier time slices have already visited all watchers. The caller must then
-    /// stop advancing the horizon, or a busy watch would keep the stream open.
+    /// Returns true if earlier calls have already visited all watchers. The caller must then stop advancing `horizon`, the last revision that watchers may read. Otherwise a busy watch would always have more to read, and would keep the stream open.
     pub(super) fn continue_drain(&mut self, cx: &mut HandlerContext<'_>) -> bool {
         let drain = self.drain.as_deref().expect("the stream is parting");
         let WatchDrain { revision, next_watch_id, .. } = *drain;
@@ -68,8 +65,7 @@ impl WatchStream {
             return true;
         }
 
-        // Wait until the scan has reached the drain's revision. A stream without watches must not
-        // wait, because the scan runs only while there are watchers.
+        // Wait until the scan for new events has reached the revision at which the drain began. A stream without watches must not wait, because that scan runs only while there are watchers.
         if cx.watchers.scanned() < revision && !self.slots.is_empty() {
             return false;
         }

@@ -1,5 +1,7 @@
 //! Reads the events of a stream's ready watchers into responses.
 //!
+//! A *watcher* is the state of one watch. It is *ready* while it may have unread events up to the stream's *horizon*, the last revision that the stream may send. After reading them, it is *parked* until its next event. A stream runs in *time slices*, and its *work budget* limits the keys and bytes that one slice handles. A stream *drains* when it sends its last responses before this member ends it.
+//!
 //! The events of one revision form one message, whose length is sent first. So a large revision is
 //! read twice: once to measure it, and once to send it as fast as the client reads.
 
@@ -42,7 +44,7 @@ impl WatchStream {
             self.cancel_if_forbidden(slot, cx);
         }
 
-        let WatchState { id, start, is_cancelled, needs_progress: owes_progress, .. } =
+        let WatchState { id, start, is_cancelled, needs_progress, .. } =
             cx.watchers[slot].state;
         if is_cancelled {
             self.resume_checks.remove(&slot);
@@ -81,7 +83,8 @@ impl WatchStream {
 
         let reached = cursor.revision.prev();
         let mut must_read_again = false;
-        if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
+        let is_progress_due = needs_progress && reached == self.horizon && start <= reached;
+        if !events.is_empty() || is_progress_due {
             let state = &mut cx.watchers[slot].state;
             match events.last() {
                 Some(last) => state.record_events(last.version.revision()),
@@ -91,8 +94,7 @@ impl WatchStream {
                 }
             }
 
-            // While the stream drains, even the last event may be too old to resume from. The
-            // watcher then reads again, to send a progress response.
+            // If the stream is about to end, its client will resume on another member after the last event. That revision may be compacted by then. In that case the watcher reads once more, to send a progress response with a newer revision.
             must_read_again = !events.is_empty() && self.is_at_risk(state.resumes_at);
             state.needs_progress = must_read_again;
             work_budget.spend(0, RESPONSE_OVERHEAD_BYTES);
@@ -131,6 +133,7 @@ impl WatchStream {
             Err(_) => return Err(Error::ReadEnded),
         };
 
+        // First pass: only measure the events. At the end of the revision, rewind to send them.
         let Some(sent_bytes) = large.sent_bytes else {
             large.len_bytes += part.len_bytes();
             if large.cursor.revision > revision {
@@ -141,6 +144,7 @@ impl WatchStream {
             return Ok(());
         };
 
+        // Second pass: send the events.
         let later_bytes = large.len_bytes - sent_bytes - part.len_bytes();
         let head = response(watcher.state.id, revision, cx);
         match part.len_bytes() {

@@ -1,10 +1,10 @@
 //! Handles `etcdserverpb.Watch`.
 //!
-//! In each time slice, a stream handles its client's requests (`requests.rs`), and its woken
-//! watchers read their events (`events.rs`) up to the stream's *horizon*. The horizon is the last
-//! revision that the scan for watchers has processed (`watchers.rs`). It stays fixed while a
-//! progress request is pending, so that the progress response names a revision that all watchers
-//! have reached and none has passed.
+//! One call is a *stream* with any number of watches. A *watcher* is the state of one watch. It is *parked* in an index while it has nothing to read. A single *scan* follows the store's events, and *wakes* the watchers that want them (`watchers.rs`). A woken watcher is *ready* until it has read its events.
+//!
+//! A stream runs in *time slices*: bounded amounts of work, between which other calls run. In each, it handles its client's requests (`requests.rs`), and its ready watchers read their events (`events.rs`) up to the stream's *horizon*. The horizon is the last revision that the scan has processed. It stays fixed while a progress request is pending, so that the progress response names a revision that all watchers have reached and none has passed.
+//!
+//! A busy stream may be *offloaded*: handed to the *worker* (another executor) that has its connection, which then sends its events (`offload.rs`). A stream *drains* when it sends its last responses before this member ends it (`drain.rs`).
 
 mod compacted;
 mod drain;
@@ -37,8 +37,7 @@ const NO_WATCH: i64 = -1;
 const WATCHER_BYTES: usize = 192;
 /// An upper bound for the size of a watch response without its events.
 pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 64;
-/// The next revision of a watcher that must get no events, because it is about to be resumed or
-/// ended as compacted.
+/// A revision that no store reaches. As a watcher's next revision, it keeps all events from a watch that starts at a missing revision, until that watch is resumed or ended as compacted.
 const NEVER: Revision = Revision(i64::MAX as u64);
 
 pub(crate) fn watch(
@@ -87,8 +86,7 @@ struct WatchStream {
     compacted_ids: BTreeSet<i64>,
     /// The highest number of watches that the stream has had at once.
     peak_watch_count: usize,
-    /// The start revision and id of each watch that started beyond the horizon. No progress
-    /// response is sent until the horizon has reached all of these revisions.
+    /// The start revision and id of each watch that started at a revision that the stream had not reached. No progress response is sent until `horizon` has reached all of these revisions.
     future_starts: BTreeSet<(Revision, i64)>,
     /// The watchers that start at a compacted revision, and are being checked for missed events.
     /// Each of them is in `ready` or woken.
@@ -98,16 +96,18 @@ struct WatchStream {
     expiring: BTreeSet<i64>,
     expire_at_ms: u64,
     memory: BudgetPermit,
-    /// The watchers that have not read up to the horizon. They are served round-robin.
+    /// The watchers that may have unread events up to `horizon`. They are served round-robin.
     ready: VecDeque<WatcherSlot>,
     /// The last revision whose events the watchers of this stream may read.
     horizon: Revision,
     /// The store's revision when a pending progress request arrived. Later requests wait until it
     /// has its response.
     progress_requested_at: Option<Revision>,
+    /// The time at which the next round of periodic progress notifications begins.
     notify_at_ms: u64,
     /// During a round of periodic progress notifications, the id of the next watch to visit.
     notifying_from: Option<i64>,
+    /// The revision that is being sent in chunks, if one is too large for a single time slice.
     large: Option<Box<LargeRevision>>,
     /// The memory that a JSON transport needs to gather the chunks of the current message. It is 0
     /// for gRPC.
@@ -121,8 +121,7 @@ struct WatchStream {
     checking_from: Option<i64>,
     /// True if a watch was cancelled in this time slice because it lost its permission.
     has_revoked: bool,
-    /// The store's compacted revision when the stream began. After a later compaction, a client may
-    /// fail to resume an idle watch, so the stream must not be ended needlessly.
+    /// The store's compacted revision when the stream began. After a later compaction, the client may fail to resume an idle watch on a new stream. So a revoked permission then cancels only its own watch, and does not end the stream.
     initial_compacted: Revision,
     drain: Option<Box<WatchDrain>>,
     /// The next responses to send. They stay here while the call waits for their memory budget.
@@ -135,6 +134,7 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
         cx: &mut HandlerContext<'_>,
     ) -> HandlerResult<StreamStep<ResponseBatch<WatchChunk>>> {
         if self.pending.0.is_empty() {
+            // The client has taken the previous response, so release its memory, unless a JSON transport is still gathering the chunks of one message.
             if self.large.is_none() || self.gathered_bytes == 0 {
                 self.gathered_bytes = 0;
                 cx.release(BudgetKind::EventBytes);
@@ -142,13 +142,14 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
             cx.wait_until_caught_up()?;
             self.resume_after_offload(cx);
             self.run_slice(cx)?;
-            if std::mem::take(&mut self.has_revoked)
+
+            // When a watch is cancelled because it lost its permission, etcd's Go client does not tell its program the reason. So end that client's whole stream instead. It then recreates all its watches, and does report the reason for the one that is rejected. Do this only if no other watch could fail to resume because of a compaction.
+            let has_revoked = std::mem::take(&mut self.has_revoked);
+            if has_revoked
                 && cx.state.drops_cancel_reasons
                 && (self.slots.is_empty()
                     || cx.replica.store().compacted() == self.initial_compacted)
             {
-                // etcd's Go client would hide why the watch was cancelled. After this error it
-                // recreates all its watches, and does report the one that is rejected.
                 return Err(Error::WatchRevoked.into());
             }
         }
@@ -158,8 +159,7 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
             if cx.state.copies_values {
                 cx.reserve(BudgetKind::EventBytes, bytes.max(self.gathered_bytes))?;
             } else if bytes > cx.shared.limits.small_response_bytes {
-                // Charge the copied bytes without waiting: the time slice produced only what fits
-                // the budget, or a small response.
+                // Charge the copied bytes without waiting. That is safe because `run_slice` produces only what fits the budget, or else a small response.
                 cx.state
                     .permit(BudgetKind::EventBytes, cx.shared)
                     .charge(bytes - self.pending.shared_bytes());
@@ -199,8 +199,7 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
     fn free_some(&mut self, max_items: usize, cx: &mut HandlerContext<'_>) -> bool {
         self.ready.extend(cx.watchers.take_woken(cx.id));
         for _ in 0..max_items {
-            // Remove the ready watchers first. Those that then remain in `slots` are parked, and
-            // can be removed directly.
+            // Remove the ready watchers first. Those that then remain in `slots` are in no queue, so removing them leaves no reference behind.
             let Some(slot) = self.ready.pop_front().or(self.slots.values().next().copied()) else {
                 return true;
             };
@@ -219,11 +218,9 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
 }
 
 impl WatchStream {
-    /// Returns the wait for new events, which offloads a busy stream to the worker that has its
-    /// connection.
+    /// Returns how an idle stream waits for new events. A busy stream is offloaded: the executor that has its connection sends its events from now on.
     ///
-    /// Offloading visits every watcher. It pays off only once the stream has sent more responses
-    /// than it has watches, each of which had one for its creation.
+    /// Offloading visits every watcher, so it pays off only for a stream that sends many events. Creating a watch already sends one response, so the stream must have sent more responses than it has watches.
     fn wait_or_offload(&mut self, cx: &mut HandlerContext<'_>) -> Suspend {
         if !self.expiring.is_empty() {
             return Suspend::WaitForEvent(Some(self.notify_at_ms.min(self.expire_at_ms)));
@@ -248,8 +245,7 @@ impl WatchStream {
         )
     }
 
-    /// If a worker has just returned this stream, advances each watcher to where the worker
-    /// stopped.
+    /// If another executor has sent this stream's events and has just returned the stream, advances each watcher to where that executor stopped.
     fn resume_after_offload(&self, cx: &mut HandlerContext<'_>) {
         let Some(returned) = cx.shared.offloaded.borrow_mut().take(cx.id) else { return };
         for (&slot, (next, last_sent)) in self.slots.values().zip(returned.watchers) {
@@ -280,6 +276,7 @@ impl WatchStream {
         self.cancel_forbidden(cx);
         self.notify_idle(cx);
 
+        // The horizon stays fixed while the watchers catch up for a progress response or for the end of the stream.
         let is_frozen = if self.drain.is_some() {
             self.continue_drain(cx)
         } else {
@@ -351,9 +348,7 @@ impl WatchStream {
         }
     }
 
-    /// Responds to a pending progress request once all watchers have reached the horizon. As in
-    /// etcd, a stream gets no response if it has no watches, or has a watch that starts at a future
-    /// revision.
+    /// Responds to a pending progress request once all watchers have read their events up to `horizon`. As in etcd, a stream gets no response if it has no watches, or has a watch that starts at a future revision.
     fn respond_to_progress_request(&mut self, cx: &HandlerContext<'_>) {
         let is_due = |asked: &mut Revision| {
             self.slots.is_empty()

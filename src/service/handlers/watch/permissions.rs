@@ -1,5 +1,6 @@
-//! Checks the permission of each watch, at its creation and after each change of the users or
-//! roles.
+//! Checks the permission of each watch, at its creation and after each change of the users or roles.
+//!
+//! A stream can have very many watches. So after a change they are checked one *page* (a bounded number) at a time, and `checking_from` holds the id at which to continue.
 
 use super::WatchStream;
 use crate::service::context::HandlerContext;
@@ -17,7 +18,9 @@ impl WatchStream {
         }
         let page;
         (page, self.checking_from) = self.page(self.checking_from, cx);
-        page.into_iter().for_each(|(_, slot)| self.cancel_if_forbidden(slot, cx));
+        for (_, slot) in page {
+            self.cancel_if_forbidden(slot, cx);
+        }
     }
 
     pub(super) fn cancel_if_forbidden(&mut self, slot: WatcherSlot, cx: &mut HandlerContext<'_>) {

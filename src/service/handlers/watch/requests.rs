@@ -1,5 +1,6 @@
-//! Handles the client's requests on a watch stream, which create and cancel watches and ask for
-//! progress.
+//! Handles the client's requests on a watch stream, which create and cancel watches and ask for progress.
+//!
+//! A *watcher* is the state of one watch. The stream's *horizon* is the last revision that its watchers may read, and its *work budget* limits what it does before other calls run. A watch *ends as compacted* if the store does not have the events that it needs.
 
 use super::compacted::ID_BYTES;
 use super::permissions::check_permission;
@@ -13,8 +14,7 @@ use crate::service::watchers::WatchState;
 use crate::store::{EventFilter, Store, StoreError, WorkBudget};
 use crate::types::Revision;
 
-/// No member lags this many revisions behind its cluster. A watch that starts further ahead
-/// indicates that the store was rolled back.
+/// No member lags this many revisions behind its cluster. A watch that starts further ahead indicates that the store was replaced by an earlier state, such as a backup.
 const MAX_LAG: u64 = 1_000_000_000;
 /// No store ever reaches this revision. A client that starts a watch here or later deliberately
 /// asks for no events.
@@ -118,6 +118,7 @@ impl WatchStream {
         self.future_starts.extend((start > self.horizon).then_some((start, id)));
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
 
+        // A watch that starts at a compacted revision may still continue, if a check proves that it has missed no event. Otherwise it is ended as compacted.
         if is_compacted && self.begin_resuming(slot, start, cx) {
             cx.watchers.wake(slot);
         } else if is_compacted || is_lost {

@@ -1,9 +1,9 @@
 //! Lets a watch continue from a compacted revision if the store can prove that it has missed no
 //! event (`store/read/watch_resume.rs`). Otherwise the watch ends as compacted.
 //!
-//! The check shares time slices with the other watchers of its stream, and its watcher stays in the
-//! ready queue meanwhile. So until the check is done, the watch gets no progress response. Its
-//! stream also responds to no progress request, is not offloaded, and does not finish draining.
+//! A *watcher* is the state of one watch. The check can be long, so it runs in steps, in turn with the stream's other watchers that have events to read. Its watcher stays in their queue, `ready`, meanwhile. So until the check is done, the watch gets no progress response. Its stream also responds to no progress request, and is not handed to another executor. If this member is about to end the stream, the stream's last responses are not complete until then (`drain.rs`).
+//!
+//! In this file, a watch *expires* when it is ended as compacted after a short delay.
 
 use super::{NEVER, RESPONSE_OVERHEAD_BYTES, WatchStream, response};
 use crate::service::context::HandlerContext;
@@ -25,9 +25,14 @@ impl WatchStream {
         start: Revision,
         cx: &HandlerContext<'_>,
     ) -> bool {
-        let check =
-            cx.replica.store().begin_resume_check(start).filter(|_| !cx.state.checks_lineage);
-        check.map(|check| self.resume_checks.insert(slot, check)).is_some()
+        let Some(check) = cx.replica.store().begin_resume_check(start) else { return false };
+
+        // mökv's own client learns from a compacted watch how far back the history reaches, so its watches never resume.
+        if cx.state.checks_lineage {
+            return false;
+        }
+        self.resume_checks.insert(slot, check);
+        true
     }
 
     /// Continues the check of a watcher that starts at a compacted revision. Once it is complete,
@@ -47,8 +52,7 @@ impl WatchStream {
 
         match outcome {
             ResumeOutcome::At { next, put: None } => cx.watchers.advance(slot, next),
-            // The watch gets the put at its start revision as an event, unless that would take the
-            // watcher past the stream's horizon.
+            // The watch gets the put at its start revision as an event, unless that revision is beyond `horizon`, the last one that the stream may send now.
             ResumeOutcome::At { next, put: Some(version) }
                 if version.revision() <= self.horizon =>
             {
