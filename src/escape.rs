@@ -48,11 +48,17 @@ pub fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
                 '\n' => escaped.push_str("\\n"),
                 '\t' => escaped.push_str("\\t"),
                 '\\' => escaped.push_str("\\\\"),
-                c if is_control(c) => c.to_string().bytes().for_each(|b| push_hex(&mut escaped, b)),
+                c if is_control(c) => {
+                    for byte in c.to_string().bytes() {
+                        push_hex(&mut escaped, byte);
+                    }
+                }
                 c => escaped.push(c),
             }
         }
-        chunk.invalid().iter().for_each(|b| push_hex(&mut escaped, *b));
+        for byte in chunk.invalid() {
+            push_hex(&mut escaped, *byte);
+        }
     }
     Cow::Owned(escaped)
 }

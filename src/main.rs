@@ -24,9 +24,7 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// jemalloc's options. Unused memory is returned to the system after one second, whatever the size
 /// of the allocation. Large allocations get no extra page of padding.
 ///
-/// Transparent huge pages are disabled. Where they are always on, as in Debian, the kernel would
-/// fill the returned memory again. The server would then exceed its memory limit and reject puts
-/// permanently.
+/// Transparent huge pages are disabled. Where they are always on, as in Debian, the kernel would merge the returned pages into huge ones, which makes them resident again. The server would then exceed its memory limit and reject puts permanently.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[allow(unsafe_code, reason = "jemalloc reads its options from this symbol")]
 static ALLOCATOR_OPTIONS: &[u8; 73] =

@@ -1,5 +1,6 @@
-//! Opens and verifies the backup that a command reads: a file, standard input, or a restore point
-//! in an archive.
+//! Opens and verifies the backup that a command reads: a file, standard input, or a restore point (a revision or a time) in an archive.
+//!
+//! An *archive* holds full backups, called *base backups*, and a log of the changes since. It has one *timeline* for each cluster that was archived. A *seam* is a place in its log where the archiver reconnected, and could not prove that the cluster was still the same.
 
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal};
@@ -75,7 +76,9 @@ impl BackupInputArgs {
             }
             _ => with_path(&self.file, error),
         })?;
-        plan.warnings.iter().for_each(|warning| warning!("{warning}"));
+        for warning in &plan.warnings {
+            warning!("{warning}");
+        }
         Ok(())
     }
 

@@ -110,7 +110,7 @@ pub(super) fn grouped(program: Command) -> Command {
 pub(super) fn with_synonym(mut error: clap::Error, verb: &str) -> clap::Error {
     if error.get(ContextKind::InvalidSubcommand) == Some(&ContextValue::String(verb.to_owned()))
         && let Some((name, _)) =
-            SYNONYMS.iter().find(|synonyms| synonyms.1.contains(&&*verb.to_lowercase()))
+            SYNONYMS.iter().find(|(_, synonyms)| synonyms.contains(&&*verb.to_lowercase()))
     {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::String((*name).to_owned()));
     }
@@ -123,9 +123,10 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
     let is_unknown =
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
     let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand));
-    let Some(unknown) = unknown.filter(|_| is_unknown).map(ToString::to_string) else {
+    let Some(unknown) = unknown.map(ToString::to_string) else { return error };
+    if !is_unknown {
         return error;
-    };
+    }
 
     let words = Vec::from_iter(words.iter().skip(1).filter_map(|word| word.to_str()));
     let verb = words.first().copied().unwrap_or_default();
@@ -135,8 +136,7 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
         ETCDCTL_TIPS.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
     };
 
-    // If the command is unknown, clap first complains of a client flag before it, as unknown to the
-    // server or to `member`. Look for the real cause among all words.
+    // In `mokv --endpoints X defrag`, the real problem is the unknown command. But clap reports the client flag before it, which the server's options and `member` lack. So look for a tip among all words.
     let lacks_command = verb.starts_with('-') || verb == "member";
     let row = match &*unknown {
         "--endpoints" | "--cacert" | "--cert" | "--key" | "--user" if lacks_command => {

@@ -1,6 +1,8 @@
 //! Opens the source from which `mokv history`, `undo` and `export` read old versions of keys: the
 //! cluster's history, a backup file, or an archive.
 //!
+//! An *archive* has a *timeline* for the history of each archived cluster. A timeline consists of *base backups*, which are full backups, and a log of the changes, which an *archiver* process writes. A *seam* is a place in the log where the archiver reconnected, and could not prove that the cluster was still the same.
+//!
 //! | source | to read the keys at one revision | to read the changes in a range of revisions |
 //! |---|---|---|
 //! | cluster | a range request at that revision | `History::next_kept` |
@@ -148,10 +150,9 @@ impl OpenedBackup {
 pub(super) enum ArchiveHistoryItem<'a> {
     /// The changes of one revision, from the log.
     Logged(&'a ArchivedRevision),
-    /// A version that is missing from the log, and was read from a base backup.
+    /// A version that is missing from the archive's log, and was read from a full backup in the archive.
     InBase(KeyValue),
-    /// Revisions whose changes may be incomplete. Those of their versions that survived a
-    /// compaction may still follow from a base backup.
+    /// Revisions whose changes may be incomplete. Those of their versions that survived a compaction may still follow as `InBase` items.
     Missing(RangeInclusive<u64>),
     /// A base backup that cannot be read. A `Missing` item for its revisions follows.
     Unreadable(CliError),
@@ -175,9 +176,9 @@ pub(super) fn for_each_archived(
             Ok(part) if part.changes.is_empty() => {}
             Ok(part) => {
                 fill_gap_from_base(listing, catalog, next..=part.first_revision - 1, &mut visit)?;
-                part.changes
-                    .iter()
-                    .try_for_each(|change| visit(ArchiveHistoryItem::Logged(change)))?;
+                for change in &part.changes {
+                    visit(ArchiveHistoryItem::Logged(change))?;
+                }
                 next = part.first_revision + part.changes.len() as u64;
             }
             Err((_, error)) if error.is_loss() => warning!("{error}"),

@@ -1,9 +1,7 @@
 //! Builds the HTTPS clients of the commands (for buckets, Kubernetes and a member's HTTP paths),
 //! and decides which certificates they trust.
 //!
-//! `openssl req -x509` marks a self-signed certificate as a CA, and rustls rejects such a server
-//! certificate even if it is in the trusted file. ureq does not accept a custom verifier, so this
-//! module adds its own TLS layer to ureq's connections.
+//! `openssl req -x509` marks a self-signed certificate as a CA, and rustls rejects such a server certificate even if it is in the trusted file. Accepting it takes a custom verifier. ureq has no option for one, so this module adds its own TLS layer to ureq's connections.
 
 use std::io::{Read, Write};
 use std::path::PathBuf;
@@ -192,8 +190,9 @@ impl Transport for HttpsTransport {
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
         self.tls.sock.set_timeout(timeout);
-        let read = self.tls.read(self.buffers.input_append_buf());
-        Ok(read.inspect(|len| self.buffers.input_appended(*len))? > 0)
+        let len = self.tls.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(len);
+        Ok(len > 0)
     }
 
     fn is_open(&mut self) -> bool {

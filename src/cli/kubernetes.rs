@@ -129,7 +129,7 @@ impl KubernetesPod {
     pub(crate) fn ordinal_of(&self, name: &str) -> Option<u32> {
         let (set, ordinal) = name.rsplit_once('-')?;
         let is_in_same_set = self.name.rsplit_once('-').is_some_and(|(own_set, _)| own_set == set);
-        ordinal.parse().ok().filter(|_| is_in_same_set)
+        if is_in_same_set { ordinal.parse().ok() } else { None }
     }
 
     /// Asks the API for the pod's StatefulSet.

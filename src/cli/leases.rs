@@ -18,9 +18,7 @@ pub(super) struct LeaseExpiry {
     pub(super) seconds: u64,
 }
 
-/// If a page arrived within this time, the export prefetches the next page while it looks up
-/// leases. On a slower link, the page and the lookups would delay each other until their attempts
-/// time out.
+/// The longest time that reading a page of keys may have taken for an export to prefetch the next page while it looks up leases. On a slower link, the page and the lookups would delay each other until their attempts time out.
 const MAX_PREFETCH_PAGE_TIME: Duration = Duration::from_millis(150);
 
 /// Looks up and caches the remaining time of each lease, at the point where an export first sees

@@ -135,6 +135,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
     assert!(links > 100 && broken.is_empty(), "of {links} links, these are broken: {broken:#?}");
 }
 
+/// Returns the table of all error reasons, with their gRPC codes and explanations.
 fn reasons() -> String {
     let mut errors = CallError::examples();
     errors.sort_by_key(|example| (example.code() as u8, example.reason()));
@@ -213,6 +214,7 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
     })
 }
 
+/// Returns the manual's section for a command, or the sections of its subcommands.
 fn section(command: &Command) -> String {
     if command.has_subcommands() {
         return command.get_subcommands().map(section).collect();
@@ -247,6 +249,7 @@ fn section(command: &Command) -> String {
     text.replace("```\n\n```text\n", "\n")
 }
 
+/// Returns the table of the visible arguments, or an empty string if there are none.
 fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
     let row = |arg: &Arg| {
         let short = arg.get_short().map_or_default(|short| format!("`-{short}`, "));
@@ -282,6 +285,7 @@ fn cell(text: &str) -> String {
     text.replace('\\', "\\\\").replace('|', "\\|")
 }
 
+/// Asserts that the generated part of a page in docs/reference equals `generated`. With `UPDATE_DOCS` set, rewrites the page instead.
 fn check_or_update_page(page: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference").join(page);
     let text = fs::read_to_string(&path).expect("the page exists");

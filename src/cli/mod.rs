@@ -316,6 +316,7 @@ pub fn main() -> CliExitCode {
     }
 }
 
+/// Parses the command line. Adds tips to clap's errors, and removes passwords from them.
 fn parse(mut syntax: CommandLineSyntax, words: Vec<OsString>) -> Result<CliArgs, clap::Error> {
     let words = arguments::move_client_flags(&syntax, words);
     let matches = syntax.program.try_get_matches_from_mut(&words).or_else(|error| {

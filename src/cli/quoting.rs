@@ -102,7 +102,7 @@ pub(crate) struct SuggestedCommand {
     /// The program and its verb.
     start: String,
     words: Vec<CommandWord>,
-    /// The options that select the cluster and the user.
+    /// The options that select the cluster and the user, which are printed last.
     cluster: Vec<CommandWord>,
 }
 
@@ -185,7 +185,10 @@ impl SuggestedCommand {
         name: &'static str,
         number: Option<impl Into<u64>>,
     ) -> SuggestedCommand {
-        number.into_iter().fold(self, |advice, number| advice.number(name, number))
+        match number {
+            Some(number) => self.number(name, number),
+            None => self,
+        }
     }
 
     /// Marks the options added so far as connection options. They are printed last, so that the

@@ -1,5 +1,4 @@
-//! Keeps a window of requests in flight, so that bulk commands such as `mokv import` do not wait
-//! for each round trip.
+//! Keeps a *window* of requests in flight, so that bulk commands such as `mokv import` do not wait for each round trip. The window limits how many requests, or how many bytes, may await a response.
 //!
 //! - [`write_all`] and [`write_batches`] send batches of writes, one transaction each. Up to 16
 //!   batches are in flight, or more to a distant server, and no two of them share a key.
@@ -32,9 +31,7 @@ const MAX_BATCHES: usize = 16;
 /// on the slowest link, and the maximum on the fastest.
 const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 512 << 10;
-/// For each multiple of this in the round-trip time, the maximum batches and bytes in flight grow
-/// by their base amounts. The extra batches are in transit, so they do not lengthen the queue at
-/// the server.
+/// The round-trip time below which a server counts as nearby. For each whole multiple of it, another [`MAX_BATCHES`] and [`MAX_WINDOW_BYTES`] may be in flight. The extra batches are in transit, so they do not lengthen the queue at the server.
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(100);
 /// The largest factor by which a long round trip multiplies the maximum batches and bytes. It keeps
 /// the batches below the roughly 100 streams that proxies allow.
@@ -191,8 +188,7 @@ struct BatchWindow {
     /// The limit on the bytes in flight.
     limit: AdaptiveLimit,
     timeout: Duration,
-    /// If only one batch is in flight and it has at most this size, a second one may be sent even
-    /// though the byte limit is reached.
+    /// The size up to which a single batch in flight may be joined by a second one, even though the byte limit is reached. The second batch uses the link while the first waits for a response.
     pairable_bytes: usize,
     batch_count: usize,
     bytes: usize,
@@ -205,6 +201,7 @@ struct AdmittedBatch<W> {
     writes: Vec<W>,
     bytes: usize,
     stopwatch: BatchStopwatch,
+    /// The limit on the bytes in flight when this batch was sent.
     window_limit: usize,
     /// The bytes in flight just after this batch was sent, including its own.
     window_bytes: usize,
@@ -295,17 +292,13 @@ pub(in crate::cli) struct CallLimiter {
     permits: Semaphore,
     /// The number of permits, free and taken. Each completed call moves it towards the limit.
     total_permits: Cell<usize>,
-    /// Each running call holds a clone, so the strong count gives the number of calls in flight.
-    /// The taken permits would overstate it, because a call can be assigned a permit before it is
-    /// polled.
+    /// Each running call holds a clone, so the strong count gives the number of calls in flight. Counting the taken permits would overstate that number, because the semaphore can assign a permit to a call that has not been polled yet.
     running: Rc<()>,
 }
 
 impl Default for CallLimiter {
     fn default() -> CallLimiter {
-        // `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is
-        // given. Choose that timeout so that this threshold equals the timeout of a call's first
-        // attempt.
+        // `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is given. Pass 5/3 of the timeout of a call's first attempt, so that the limit shrinks at the latest when such attempts begin to time out.
         let limit = AdaptiveLimit::new(CALL_LIMIT_RANGE, Options::default().try_timeout * 5 / 3);
         let permits = limit.get();
         CallLimiter {

@@ -1,11 +1,9 @@
 //! Builds transactions that fit many writes within the servers' limits, and recognizes the errors
 //! for exceeding those limits. `mokv push`, `undo`, `import` and `mirror` use it.
 //!
-//! Servers do not publish their limits, but they reject an oversized transaction before any write.
-//! So a command tries one layout after another ([`flat_txn`], [`nested_txn`]) to write everything
-//! at one revision, and only then falls back to several batches, which `request_window` sends. A
-//! large transaction might time out on a slow link before it is rejected, so [`send_large_txn`]
-//! first tests the number of operations with a small probe.
+//! Servers do not publish their limits, but they reject an oversized transaction before any write. So a command tries one layout after another ([`flat_txn`], [`nested_txn`]) to write everything at one revision. Only then does it fall back to several *batches*, one transaction each, which `request_window` sends. A *guard* is a compare that must hold for the writes to be made.
+//!
+//! A large transaction might time out on a slow link before it is rejected. So [`send_large_txn`] first sends a *probe*: a small transaction without any effect that has as many operations.
 
 use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
@@ -34,17 +32,12 @@ pub(in crate::cli) const MAX_CHAINED_KEYS: usize = 500;
 /// of them while other writes wait, and mökv rejects a transaction that visits more than about
 /// 65,000.
 pub(in crate::cli) const MAX_GUARDED_KEYS: usize = 50_000;
-/// The maximum number of operations in the probe that [`shape_probe`] builds. This exceeds the
-/// default limits of both mökv and etcd, yet the probe takes only 32 KiB.
+/// The maximum number of operations in the empty test transaction that [`shape_probe`] builds. This exceeds the default limits of both mökv and etcd, yet that transaction takes only 32 KiB.
 const MAX_PROBE_OPERATIONS: usize = 8192;
-/// The beginnings of the error messages for too many operations (`TOO_MANY_OPERATIONS`) and too
-/// many visited keys (`LARGE_TXN`). They are part of etcd's API and never change, so matching on
-/// them is safe.
+/// The beginnings of the error messages for a transaction with too many operations, and for one that reads too many keys (the reasons TOO_MANY_OPERATIONS and LARGE_TXN in the manual). They are part of etcd's API and never change, so matching on them is safe.
 const TOO_MANY_MESSAGES: [&str; 2] =
     ["etcdserver: too many operations in txn request", "etcdserver: a transaction may read about"];
-/// The beginnings of the error messages for an oversized request (`REQUEST_TOO_LARGE`) and gRPC
-/// message (`MESSAGE_TOO_LARGE`). etcd sends no reason code, so the text must be matched; it never
-/// changes. etcd appends the sizes to the second message.
+/// The beginnings of the error messages for an oversized request, and for an oversized gRPC message (the reasons REQUEST_TOO_LARGE and MESSAGE_TOO_LARGE in the manual). etcd sends no reason code, so the text must be matched; it never changes. etcd appends the sizes to the second message.
 const TOO_LARGE_MESSAGES: [&str; 2] =
     ["etcdserver: request is too large", "grpc: received message larger than max"];
 
@@ -93,8 +86,7 @@ pub(in crate::cli) fn has_chain_succeeded(response: &TxnResponse) -> bool {
     response.succeeded && response.inner().all(has_chain_succeeded)
 }
 
-/// Sends a transaction that may exceed the servers' limits. If it has many operations, a small
-/// probe of the same shape goes first, so that a rejection does not cost the upload of all values.
+/// Sends a transaction that may exceed the servers' limits. If it has many operations, a small transaction with the same shape and no effect goes first, so that a rejection does not cost the upload of all values.
 pub(in crate::cli) async fn send_large_txn(
     client: &Client,
     request: TxnRequest,

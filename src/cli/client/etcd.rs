@@ -43,12 +43,13 @@ pub(super) fn find(
 ) -> Result<Option<EtcdEnvOptions>, String> {
     let etcdctl_var = |name: &str| {
         let name = format!("ETCDCTL_{name}");
-        let variable = env.iter().find(|entry| entry.0 == *name && !entry.1.is_empty());
-        variable.map(|variable| variable.1.to_string_lossy().into_owned())
+        let (_, value) = env.iter().find(|(key, value)| *key == *name && !value.is_empty())?;
+        Some(value.to_string_lossy().into_owned())
     };
     let cacert = etcdctl_var("CACERT").map(PathBuf::from);
     let user = etcdctl_var("USER");
 
+    // The network settings of the server that the `ETCD_*` variables describe, if any are set.
     let server = (!variables(env).is_empty())
         .then(|| plan_from_args(&[], env).map(|plan| plan.settings.network));
     let (endpoints, source) = match (explicit_endpoints.or(etcdctl_var("ENDPOINTS")), &server) {

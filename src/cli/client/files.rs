@@ -21,6 +21,7 @@ pub(super) type LoadedFile = (PathBuf, Vec<u8>);
 pub(super) struct ReloadingValue<T> {
     read: fn(&Path) -> io::Result<Vec<u8>>,
     parse: fn(&[LoadedFile]) -> Result<T, CliError>,
+    /// The last contents of the files that parsed, and their value.
     last_valid: Mutex<(Vec<LoadedFile>, T)>,
 }
 
@@ -46,7 +47,8 @@ impl<T: Clone> ReloadingValue<T> {
     /// value: a rotation may have replaced the certificate but not yet its key.
     pub(super) fn current(&self) -> T {
         let mut last_valid = self.last_valid.lock().expect("no parser panics");
-        let mut files = last_valid.0.clone();
+        let (valid_files, valid_value) = &mut *last_valid;
+        let mut files = valid_files.clone();
         for (path, contents) in &mut files {
             // A pipe cannot be read a second time.
             if path.is_file()
@@ -56,13 +58,14 @@ impl<T: Clone> ReloadingValue<T> {
             }
         }
 
-        if files != last_valid.0
+        if files != *valid_files
             && let Ok(value) = (self.parse)(&files)
         {
-            *last_valid = (files, value);
+            *valid_files = files;
+            *valid_value = value;
             note!("using the new certificates or password");
         }
-        last_valid.1.clone()
+        valid_value.clone()
     }
 }
 
@@ -103,6 +106,7 @@ impl TlsFiles {
     }
 }
 
+/// Parses a certificate and its private key, which are the two `files`, and checks that they match.
 fn identity(files: &[LoadedFile]) -> Result<Identity, CliError> {
     let (cert_file, cert) = &files[0];
     let (key_file, key) = &files[1];

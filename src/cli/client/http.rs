@@ -46,7 +46,7 @@ impl HttpClient {
     }
 
     fn tls(&self) -> Option<ClientConfig> {
-        // Only regular files are read: the gRPC client has already drained a pipe.
+        // Read only regular files. If a path is a pipe, the command's gRPC client has already consumed its contents.
         let read = |path: &Option<PathBuf>| {
             pem::read(&values::expand_home(path.clone()?).ok().filter(|file| file.is_file())?).ok()
         };

@@ -1,5 +1,6 @@
-//! The flags that all client commands share (endpoints, timeout, TLS, user, output format), and the
-//! code that runs a command with a client built from them.
+//! The flags that all client commands share (endpoints, timeout, TLS, user, output format), and the code that runs a command with a client built from them.
+//!
+//! *Advice* is a command that an error message suggests. It repeats these flags, so that it calls the same cluster when the user pastes it.
 
 mod connector;
 mod etcd;
@@ -132,11 +133,11 @@ impl ClientArgs {
             let Ok(endpoints) = reject_userinfo(&from_env.endpoints) else { return };
             used.push(format!("{} from {}", display_name(endpoints), from_env.source));
         }
-        if let Some(cacert) = from_env.cacert.filter(|_| self.cacert.is_none()) {
+        if self.cacert.is_none() && let Some(cacert) = from_env.cacert {
             used.push(format!("the CA {}", display_name(&cacert)));
             self.cacert = Some(cacert);
         }
-        if let Some([cert, key]) = from_env.identity.filter(|_| self.key_file.is_none()) {
+        if self.key_file.is_none() && let Some([cert, key]) = from_env.identity {
             used.push(format!("the certificate {}", display_name(&cert)));
             self.cert = Some(cert);
             self.key_file = Some(key);
@@ -212,6 +213,7 @@ impl ClientArgs {
         SuggestedCommand::etcdctl(verb, &Vec::from_iter(given))
     }
 
+    /// Starts a suggested `mokv VERB` command with `endpoints`, and with this command's timeout, TLS and user flags.
     fn advice_with(&self, verb: &'static str, endpoints: Option<String>) -> SuggestedCommand {
         let endpoints = endpoints.filter(|text| reject_userinfo(text).is_ok());
         let timeout = Some(duration::format(self.timeout).replace(' ', ""))
@@ -280,6 +282,7 @@ impl ClientArgs {
         Options { timeout: self.timeout, connect_timeout, ..defaults }
     }
 
+    /// Validates the flags, loads the TLS files, and prompts for a password if one is needed.
     fn connector(&self) -> Result<ClientConnector, CliError> {
         for problem in environment::misspelled(config::env_names()) {
             print_stderr_at(Level::WARN, &format!("mokv: {problem}"));
@@ -366,8 +369,7 @@ impl ClientArgs {
             )
         });
 
-        let login_hint =
-            self.user.login_failure_hint().filter(|_| exit == CliExitCode::Unauthenticated);
+        let login_hint = if exit == CliExitCode::Unauthenticated { self.user.login_failure_hint() } else { None };
         if cause == original && login_hint.is_none() {
             return error;
         }

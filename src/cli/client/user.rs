@@ -113,15 +113,15 @@ impl UserArgs {
         self.user.as_ref().is_some_and(|SecretText(user)| is_from_env(USER_ENV, user.as_ref()))
     }
 
-    /// Returns the name, and the origin of the password. The first source that has a password wins:
+    /// Returns the user's name, and the origin of the password. The first of these sources that has a password wins:
     ///
-    /// | source | the name is |
+    /// | source of the password | the name is |
     /// |---|---|
-    /// | `--password` or `--password-file` | all of the user, which may have a colon |
+    /// | `--password` or `--password-file` | the whole value of `--user` or `MOKV_USER`, even with a colon |
     /// | `--user NAME:PASSWORD` | the part before the colon |
-    /// | `MOKV_PASSWORD` or `MOKV_PASSWORD_FILE` | all of the user |
+    /// | `MOKV_PASSWORD` or `MOKV_PASSWORD_FILE` | the whole value of `--user` or `MOKV_USER` |
     /// | `MOKV_USER=NAME:PASSWORD` | the part before the colon |
-    /// | the terminal | all of the user |
+    /// | a prompt at the terminal | the whole value of `--user` or `MOKV_USER` |
     fn select_credentials(
         &self,
         is_from_env: impl Fn(&str, &OsStr) -> bool,
@@ -141,9 +141,9 @@ impl UserArgs {
         };
         let inline =
             user.split_once(':').map(|(name, password)| (name, PasswordSource::Given(password)));
-        let inline_flag = inline.filter(|_| !is_from_env(USER_ENV, user.as_ref()));
+        let inline_flag = if is_from_env(USER_ENV, user.as_ref()) { None } else { inline };
 
-        let chosen = match (&from_flags[..], inline_flag, &from_env[..]) {
+        let (name, password) = match (&from_flags[..], inline_flag, &from_env[..]) {
             ([(_, password)], ..) => (user.as_str(), *password),
             ([_, _, ..], ..) => {
                 return Err("--password and --password-file exclude each other; give one");
@@ -155,10 +155,10 @@ impl UserArgs {
             }
             ([], None, []) => inline.unwrap_or((user, PasswordSource::Prompt)),
         };
-        if chosen.0.is_empty() {
+        if name.is_empty() {
             return Err("the name of the user is empty; write --user NAME or NAME:PASSWORD");
         }
-        Ok(Some(chosen))
+        Ok(Some((name, password)))
     }
 }
 
@@ -168,6 +168,7 @@ fn is_from_env(name: &str, value: &OsStr) -> bool {
     std::env::var_os(name).is_some_and(|env_value| env_value == value)
 }
 
+/// Returns credentials whose password is read from `path` again at each login, so that it can be rotated.
 pub(super) fn credentials_from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
     let password = ReloadingValue::load(&[path], crate::text::read, |files| {
         let (path, text) = &files[0];

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   connection      this server presents   the other end must present
-//!   of a client     tls-cert-file          with tls-client-cert-auth: a certificate of tls-trusted-ca-file
-//!   of a peer       tls-cert-file          such a certificate, with the DNS name tls-peer-name
-//!   gossip packet   -                      encrypted with a key of tls-gossip-key-file
+//!   from a client   tls-cert-file          a certificate signed by tls-trusted-ca-file, if tls-client-cert-auth is set
+//!   with a peer     tls-cert-file          a certificate signed by tls-trusted-ca-file, with the DNS name tls-peer-name
 //! ```
+//!
+//! Gossip packets use no TLS. They are encrypted with a key from `tls-gossip-key-file`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -159,6 +160,7 @@ impl ListenerFlags {
         TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() }
     }
 
+    /// Returns the name of the first port setting that is 0 or conflicts with another, and the problem.
     fn port_error(&self, peer_port: u16) -> Option<(&'static str, String)> {
         let ports = [("rpc-port", self.rpc), ("metrics-port", self.metrics)];
         if let Some((key, _)) = ports.iter().find(|(_, port)| *port == 0) {
@@ -171,6 +173,7 @@ impl ListenerFlags {
         }
     }
 
+    /// Returns the name of the first TLS setting that is missing, invalid or without effect, and the problem.
     fn tls_error(&self) -> Option<(&'static str, String)> {
         if !self.has_tls() {
             let tls_only_flags = [

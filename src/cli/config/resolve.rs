@@ -1,5 +1,4 @@
-//! Parses and validates the merged setting values, and warns about values that are probably
-//! mistakes.
+//! Parses and validates a server's settings, after their texts from flags, variables and the config file were merged. Also warns about values that are probably mistakes.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
-//! Collects the unparsed values of a server's settings from flags, `MOKV_*` variables and a YAML
-//! file.
+//! Collects the unparsed values of a server's settings from flags, `MOKV_*` variables and a YAML file. The values from one source form a *layer*. Flags override variables, which override the file.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -170,8 +169,7 @@ fn file_layer(path: &Path) -> Result<SettingsLayer, ConfigError> {
             return Err(malformed(format!("duplicate entry with key {}", quote(key))));
         }
         let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
-            let (path, key, hint) = (file.clone(), display_name(key), unknown_key_hint(key));
-            return Err(ConfigError::UnknownKey { path, key, hint });
+            return Err(ConfigError::UnknownKey { path: file.clone(), key: display_name(key), hint: unknown_key_hint(key) });
         };
         let origin = format!("{file}: {key}");
         match text_of(known, value) {

@@ -42,9 +42,7 @@ pub(super) enum SettingTag {
     /// The setting affects how a server bootstraps or joins a cluster, so `mokv dev` does not
     /// accept it.
     Bootstrap,
-    /// The setting names a file of one server. `mokv dev` does not inherit it from the environment
-    /// or a config file, or it would append to that server's audit log, or sign tokens with its
-    /// key.
+    /// The setting names a file that belongs to one server. `mokv dev` does not inherit it from the environment or a config file. Otherwise its servers would append to that server's audit log, or sign tokens with that server's key.
     File,
     /// `mokv etcd` has a flag with the same name and meaning.
     Etcd,

@@ -1,4 +1,4 @@
-//! Reads and writes the value of `auth-token`, which has etcd's syntax.
+//! Parses and formats the value of the setting `auth-token`, which has etcd's syntax: `simple`, or `jwt` with options, as in `jwt,sign-method=RS256,priv-key=FILE`.
 
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
@@ -6,6 +6,7 @@ use crate::server::JwtConfig;
 
 const DEFAULT_TTL_S: u64 = 300;
 
+/// Parses the setting. Returns `None` for simple tokens.
 pub(super) fn parse(text: &str) -> Result<Option<JwtConfig>, String> {
     let mut options = text.split(',').map(str::trim).filter(|option| !option.is_empty());
     match options.next() {

@@ -1,9 +1,6 @@
-//! Selects the settings that `mokv dev` passes to its servers.
+//! Selects the settings that `mokv dev`, which runs a local cluster, passes to its servers.
 //!
-//! All settings apply, except those that identify a particular server: `mokv dev` chooses these
-//! itself, and rejects their flags. In an environment variable or a config file, such a setting is
-//! probably meant for another server, as in the container image. It is then skipped with a warning,
-//! and the cluster starts with the remaining settings, such as production's limits.
+//! All settings apply, except those that identify a particular server: `mokv dev` chooses these itself, and rejects their flags. If such a setting is in an environment variable or a config file, it is probably meant for another server, as in the container image. It is then skipped with a warning. The other settings still apply, so a dev cluster can run with production's limits.
 
 use std::ffi::OsString;
 
@@ -81,7 +78,7 @@ impl DevTuningArgs {
             applies
         });
 
-        // Default to one executor per server, because all servers share this machine's cores.
+        // Default to one executor (a thread that serves requests) per server, because all servers share this machine's cores.
         merged
             .entry("shards")
             .or_insert_with(|| SettingValue::new("1".to_owned(), "--shards".to_owned()));

@@ -100,8 +100,7 @@ impl YamlNode {
         }
     }
 
-    /// Rejects a data directory name that etcd would have read differently, if the directory of
-    /// that other reading holds data. `suffix` is appended to both names.
+    /// Rejects the name of a data directory if etcd would have read it as another name, and a directory with that other name holds data. `suffix` is appended to both names.
     ///
     /// etcd and mökv 0.2 read `2024.10` as `2024.1`. Using the literal name would start in an empty
     /// directory, where a single member bootstraps a new cluster.
@@ -136,8 +135,7 @@ impl YamlScalar {
         }
     }
 
-    /// Like [`Self::typed`], but writes any whole number as a plain integer. Templates print large
-    /// numbers as `8.589934592e+09`, and YAML 1.1, which etcd reads, allows `8_589_934_592`.
+    /// Like [`Self::typed`], but writes any whole number as a plain integer. Templates print large numbers as 8.589934592e+09, and YAML 1.1, which etcd reads, allows 8_589_934_592.
     pub(in crate::cli) fn normalized(&self) -> String {
         let typed = self.typed();
         match (typed.replace('_', ""), typed.parse::<f64>()) {
@@ -263,9 +261,7 @@ fn check_line_breaks(text: &str) -> Result<(), String> {
         return Ok(());
     };
 
-    // Parse the text as it is and with ordinary line breaks, and compare the events. Within a
-    // scalar, an ordinary break folds into a space while YAML 1.1 keeps a separator, so ignore that
-    // difference.
+    // Parse the text twice, as it is and with these characters replaced by line feeds, and compare the events. Within a scalar, a line feed folds into a space, whereas YAML 1.1 keeps a line or paragraph separator. That difference does not change the structure, so ignore it.
     let events = |text| {
         parser(text).map(|next| {
             let (event, _) = next.ok()?;
@@ -330,8 +326,7 @@ impl YamlReader<'_> {
             return copy_node(original, depth, &mut self.bytes).map(Some);
         }
 
-        // Reject custom tags rather than ignore them. A tag can change a value, as `!!binary` does,
-        // or be a mistyped part of a key that matters.
+        // Reject custom tags rather than ignore them. A tag can change a value, as `!!binary` does. A stray `!` can also turn a part of a key into a tag.
         if let Some(tag) = event.tag().filter(|tag| tag.is_custom()) {
             return Err(format!("the tag {} is not supported; remove it", quote(tag.original())));
         }

@@ -1,6 +1,6 @@
-//! Writes the large output files of commands, such as backups and exports. A file is replaced
-//! atomically, so a failure leaves the old one intact, and is synced in steps, so that other
-//! writers can still use the disk.
+//! Writes the large output files of commands, such as backups and exports. A file is replaced atomically, so a failure leaves the old one intact, and is synced in steps, so that other writers can still use the disk.
+//!
+//! If the new file suggests that the cluster has lost data, the old file is *set aside* instead of overwritten. A suspected loss renames it to `FILE.previous`, which the next such rename replaces. A proven loss *keeps* it for good, as `FILE.kept-N`. `old_file` makes that decision.
 
 mod old_file;
 
@@ -21,12 +21,12 @@ use super::exit::{CliError, failed, warning};
 use super::quoting::display_name;
 pub(super) use old_file::{MissingKeys, OldFileDecision};
 
-/// The number of bytes written between two syncs of a [`PacedFile`] file.
+/// The number of bytes written between two syncs of a [`PacedFile`].
 const FLUSH_BYTES: usize = 8 << 20;
 /// The prefix and the suffix of the temporary name of a file that is being written.
-const TEMP_NAME_AFFIXES: (&str, &str) = ("mokv-", ".part");
-/// Separates a kept file's original name from its number, as in `FILE.kept-1`. A cleanup job that
-/// deletes `*.mokv` therefore skips the file.
+const TEMP_NAME_PREFIX: &str = "mokv-";
+const TEMP_NAME_SUFFIX: &str = ".part";
+/// Separates the original name from the number in the name of an old file that is kept for good, as in `FILE.kept-1`. A cleanup job that deletes `*.mokv` therefore skips the file.
 const KEPT_INFIX: &str = ".kept-";
 /// The suffix of the last old file that was set aside because a data loss was suspected, but not
 /// proven.
@@ -53,7 +53,9 @@ impl<F: Borrow<File>> Write for PacedFile<F> {
         if self.unflushed_bytes >= FLUSH_BYTES {
             self.flush()?;
         }
-        self.file.borrow().write(bytes).inspect(|written| self.unflushed_bytes += written)
+        let written = self.file.borrow().write(bytes)?;
+        self.unflushed_bytes += written;
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -101,8 +103,8 @@ pub(super) fn replace_or_keep<T>(
     let dir = directory_of(path);
     let failed = |error: io::Error| with_path(path, error);
     let part = tempfile::Builder::new()
-        .prefix(TEMP_NAME_AFFIXES.0)
-        .suffix(TEMP_NAME_AFFIXES.1)
+        .prefix(TEMP_NAME_PREFIX)
+        .suffix(TEMP_NAME_SUFFIX)
         .tempfile_in(dir)
         .map_err(failed)?;
     let result = write(&part)?;
@@ -133,8 +135,7 @@ fn set_aside(path: &Path, decide: impl Fn() -> OldFileDecision) -> io::Result<()
             OldFileDecision::Keep(reason) => (reason, true),
         };
 
-        // A concurrent command may have set the checked file aside and written a new one. Decide
-        // again, or the new file would be renamed over the one that was just saved.
+        // While `decide` ran, a concurrent command may have set the old file aside and written its new one. Decide again. Otherwise this command would rename that new file to `FILE.previous`, and so overwrite the old file that was just saved there.
         if version_of(path) != Some(checked_version) {
             continue;
         }
@@ -183,8 +184,7 @@ fn rename_to_previous(path: &Path) -> io::Result<Option<PathBuf>> {
 /// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just
 /// renamed it.
 fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
-    // Reserve the name by creating an empty file. Hard links and `RENAME_NOREPLACE` are not
-    // available on all file systems.
+    // Reserve the name by creating an empty file, so that the rename overwrites no other file. Hard links and the flag RENAME_NOREPLACE are not available on all file systems.
     let mut number = 1u64;
     let kept = loop {
         let kept = with_suffix(path, &format!("{KEPT_INFIX}{number}"));
@@ -213,7 +213,7 @@ pub(super) fn is_part_or_kept(name: &OsStr) -> bool {
         name.trim_end_matches(|character: char| character.is_ascii_digit()).ends_with(KEPT_INFIX);
     is_kept
         || name.ends_with(PREVIOUS_SUFFIX)
-        || name.starts_with(TEMP_NAME_AFFIXES.0) && name.ends_with(TEMP_NAME_AFFIXES.1)
+        || name.starts_with(TEMP_NAME_PREFIX) && name.ends_with(TEMP_NAME_SUFFIX)
 }
 
 pub(super) fn directory_of(path: &Path) -> &Path {

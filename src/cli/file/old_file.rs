@@ -5,17 +5,14 @@
 //! for two signs of a loss: the new file lacks over half of the keys, and its history does not
 //! continue that of the old file.
 //!
-//! Healthy clusters often show one sign, so one sign only replaces the single `FILE.previous`. Only
-//! both signs keep the old file for good, which takes more space with each run.
+//! Healthy clusters often show one sign. So one sign is only a *suspicion*, which renames the old file to the single `FILE.previous`. Both signs together are a *proof*, which keeps the old file for good as `FILE.kept-N`, and so takes more space with each run.
 //!
-//! | the old file | data loss | for an export | for a backup |
-//! |---|---|---|---|
-//! | is overwritten | not suspected | at least half of its keys are left | the new one continues it |
-//! | replaces `FILE.previous` | suspected | most keys are gone, as from a queue | it has another history, as after a restore |
-//! | becomes `FILE.kept-N` | proven | also, the cluster was rolled back, or the prefix excludes those keys | also, the new one has under half as many keys |
+//! | | a suspicion | what turns it into a proof |
+//! |---|---|---|
+//! | export | Most keys of the old file are gone, as happens in a queue. | The cluster was rolled back, or the export's prefix excludes those keys. |
+//! | backup | The new file does not continue the old one's history, as after a restore. | The new file has under half as many keys. |
 //!
-//! Keys with a lease disappear when their owners do, so they count towards a suspicion, but not
-//! towards a proof.
+//! Without a suspicion, the old file is overwritten. Keys with a lease disappear when their clients stop, so they count towards a suspicion, but not towards a proof.
 
 /// What happens to the old file that a new backup or export replaces. Each text is the reason to
 /// show to the user.

@@ -151,8 +151,8 @@ pub(crate) fn move_client_flags(
         } else if let Some(inner) = command.find_subcommand(&*word) {
             words[first_flag..=at].rotate_right(1);
             command = inner;
-            first_flag = first_flag + 1;
-            at = at + 1;
+            first_flag += 1;
+            at += 1;
         } else {
             break;
         }

@@ -19,8 +19,7 @@ pub(crate) const PASSWORD_FILE_ENV: &str = "MOKV_PASSWORD_FILE";
 pub(crate) const LOCK_KEY_ENV: &str = "MOKV_LOCK_KEY";
 /// Passes the lock's fencing revision to the command of `mokv lock` or `mokv elect`.
 pub(crate) const LOCK_REVISION_ENV: &str = "MOKV_LOCK_REVISION";
-/// Marks the processes of a command that runs under a lock, so that the guard process can find and
-/// kill them.
+/// Marks the processes of a command that runs under a lock. If `mokv lock` is killed, its helper process `mokv guard` finds them by this variable, and kills them.
 pub(crate) const LOCK_JOB_ENV: &str = "MOKV_LOCK_JOB";
 /// The variables that describe an event to the command that `mokv watch` runs.
 pub(crate) const WATCH_ENVS: [&str; 5] = [
@@ -74,8 +73,7 @@ pub(crate) fn variables_for_child(
             (None, Some(EnvValue::File(path))) => {
                 // Pass an absolute path, because the child may change its working directory.
                 let path = values::expand_home(path.to_path_buf()).ok()?;
-                // Pass only regular files. This process has drained a pipe, so the child would
-                // block on it.
+                // Pass only regular files. If the path is a pipe, this process has already consumed its contents, so the child would block on it.
                 if path.is_file() {
                     added.push((*name, std::path::absolute(path).ok()?.into()));
                 }

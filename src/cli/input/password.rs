@@ -71,8 +71,7 @@ pub(crate) fn prompt_terminal(prompt: &str) -> Result<Option<String>, String> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
         return Ok(None);
     };
-    // In `mokv export | mokv import`, both commands prompt, so serialize them with a file lock.
-    // Lock stderr's terminal device: /dev/tty is one file for all terminals.
+    // In `mokv export | mokv import`, both commands prompt, so serialize them with a file lock. Lock stderr's terminal device rather than /dev/tty, which is one file for all terminals and would block prompts in other terminals too.
     let prompt_lock =
         io::stderr().is_terminal().then(|| File::open("/proc/self/fd/2").ok()).flatten();
     let _lock_result = prompt_lock.as_ref().map(File::lock);

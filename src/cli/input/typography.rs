@@ -29,7 +29,8 @@ pub(crate) fn check_word(word: &str) -> Result<(), String> {
         .char_indices()
         .find(|indexed| opens_quote(indexed) || separates_words(indexed))
         .map(|(_, culprit)| culprit);
-    let dash = leading_dash(word).filter(|_| word.trim_start_matches(is_dash).is_ascii());
+    let is_rest_ascii = word.trim_start_matches(is_dash).is_ascii();
+    let dash = if is_rest_ascii { leading_dash(word) } else { None };
     mark.or(dash).map_or(Ok(()), |mark| Err(error_message(word, mark)))
 }
 

@@ -78,9 +78,7 @@ pub(crate) fn keys(key: &str, is_prefix: bool) -> Keys {
     }
 }
 
-/// Returns whether `dir` has a server's data, or belonged to a removed member. Such a name must not
-/// be reinterpreted: started in a different, empty directory, the server could create a second
-/// cluster.
+/// Returns whether `dir` has a server's data, or belonged to a removed member. The caller must then take the name literally, even if it looks mistyped: started in a different, empty directory, the server could create a second cluster.
 pub(crate) fn is_in_use(dir: &str) -> bool {
     expand_data_dir(dir.into()).is_ok_and(|dir| has_data(&dir) || was_member(&dir))
 }
@@ -96,8 +94,7 @@ pub(crate) fn dev_dir() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| {
         let mut nodes = path.read_dir().into_iter().flatten().flatten();
         if (path.starts_with("~") || is_quoted(&path)) && nodes.any(|node| has_data(&node.path())) {
-            // Nodes already have data under this literal path. Prefix `./`, so that a new node
-            // without data does not expand or reject it.
+            // A node of the dev cluster already has data under this literal path, with its `~` or quotes. Prefix `./`, so that a new node, which has no data yet, does not expand or reject the path.
             return Ok(Path::new(".").join(path));
         }
         expand_data_dir(path)

@@ -46,7 +46,7 @@ pub(crate) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
     if unescaped
         .strip_prefix('"')
         .and_then(|inner| inner.split_once('"'))
-        .is_some_and(|halves| !halves.1.is_empty())
+        .is_some_and(|(_, after_quote)| !after_quote.is_empty())
     {
         return Err("text follows a closing quote; write a quote within double quotes as \\\"");
     }

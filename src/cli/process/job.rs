@@ -1,21 +1,18 @@
 //! Runs a child command for `lock`, `elect`, `watch`, `pull` and `dev`, and the editor for `edit`.
 //! Forwards each signal to it exactly once, and reaps all children that exit.
 //!
-//! That is all for a command in a [shared](ProcessGroupMode::Shared) process group. A command in
-//! its [own](ProcessGroupMode::Own) group must also not outlive this process:
+//! The command and its descendants form a *job*. For a command in a [shared](ProcessGroupMode::Shared) process group, this module does nothing more. A job in its [own](ProcessGroupMode::Own) group must also not outlive this process:
 //!
 //! ```text
 //!   mokv lock ── signals ─────────────────────────────────────> the command and its group
 //!       ├─────── SIGTERM and SIGKILL, when it ends the job ───> all descendants of the command
-//!       └─────── pipe ──> mokv guard ── SIGKILL at its end ───────┘
+//!       └─────── pipe ──> mokv guard ── SIGKILL when it closes ───┘
 //! ```
 //!
 //! This process is a subreaper: it adopts each descendant whose parent exits. So no descendant can
 //! escape from its [tree](super::tree).
 //!
-//! The guard is a helper process that kills the job if this process dies, even by SIGKILL.
-//! PR_SET_PDEATHSIG would not reach the command's children. By then init has adopted the orphans,
-//! so the guard identifies them by an environment variable that they have inherited.
+//! The *guard* is a helper process that kills the job if this process dies, even by SIGKILL. PR_SET_PDEATHSIG would not reach the command's children. Once this process is dead, init has adopted the job's orphans, so the guard identifies them by an environment variable that they have inherited.
 //!
 //! In a new PID namespace, this process's group may have no id. The terminal could then be handed
 //! to the command, but never taken back. So the command gets its own session, where job control
@@ -75,7 +72,7 @@ pub(crate) struct ChildJob {
     status: Option<WaitStatus>,
     /// The last signal that arrived while the command ran.
     interruption: Option<Signal>,
-    /// This process has received one of the [`TERMINATION_SIGNALS`] signals, and forwarded it.
+    /// True if this process has received one of the [`TERMINATION_SIGNALS`], and forwarded it.
     got_termination_signal: bool,
     group_state: ProcessGroupState,
     events: SignalReceiver,
@@ -183,9 +180,7 @@ impl ChildJob {
         self.interruption.map(|signal| signal_exit_code(signal.as_raw()))
     }
 
-    /// Returns whether a termination signal was forwarded to the command, or the command died of a
-    /// signal. The terminal sends Ctrl-C only to the command's own group, so its exit status is the
-    /// only evidence of that.
+    /// Returns whether a termination signal was forwarded to the command, or the command died of a signal. If the command has its own process group, the terminal sends Ctrl-C only to that group, so the exit status is the only evidence of it.
     ///
     /// A shell reports the signal that killed its child as exit code 128 + N, which also counts.
     /// SIGPIPE is the exception: under `pipefail`, a script that has run to completion exits with
@@ -208,7 +203,9 @@ impl ChildJob {
         let outside_group = Vec::from_iter(outside_group);
         for signal in [Signal::TERM, Signal::CONT] {
             self.signal(signal);
-            outside_group.iter().for_each(|id| _ = kill_process(*id, signal));
+            for id in &outside_group {
+                let _ = kill_process(*id, signal);
+            }
         }
         if timeout_at(kill_at, self.wait_for_all(forwarded)).await.is_ok() {
             return;
@@ -289,8 +286,7 @@ impl OwnProcessGroup {
     fn start(mut command: Command) -> io::Result<OwnProcessGroup> {
         let (reader, pipe) = io::pipe()?;
         let preexisting = current_descendants();
-        // This can fail, for example under an emulator. Then only orphaned descendants are missed,
-        // so continue.
+        // Become a subreaper, which adopts the command's orphaned descendants. This can fail, for example under an emulator. Then only those orphans are missed, so continue.
         let _ = set_child_subreaper(Some(getpid()));
 
         let job_marker = format!("{:016x}", RandomState::new().hash_one(()));
@@ -308,8 +304,7 @@ impl OwnProcessGroup {
         let own_group = Pid::from_raw(getpgrp().as_raw());
         let mut to_guard = pipe.try_clone()?;
 
-        // The child sends its id to the guard itself, before `exec`. Otherwise this process could
-        // be killed after the command has started but before the guard has the id.
+        // The guard is the helper that kills the command if this process dies. The child itself sends its id to the guard, before `exec`. Otherwise this process could be killed after the command has started but before the guard has the id.
         let enter_group = move || {
             if own_group.is_some() {
                 setpgid(None, None)?

@@ -51,6 +51,7 @@ pub(crate) fn signal_exit_code(signal: i32) -> i32 {
     128 + signal
 }
 
+/// Returns whether this process ignores `signal`, a setting that it may have inherited.
 fn is_ignored(signal: Signal) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

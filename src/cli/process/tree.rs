@@ -1,4 +1,4 @@
-//! Finds and kills all processes of a job, whichever process group or session they are in.
+//! Finds and kills all processes of a *job* (a child command and its descendants), whichever process group or session they are in.
 //!
 //! `timeout`, `setsid` and shells with job control start their own groups, which a signal to the
 //! job's group misses. Linux cannot signal a tree of processes, so this module reads `/proc`. If

@@ -4,9 +4,9 @@
 //!   words, ETCD_* variables, file ──sources──> flags ──translate, tls, url──> settings
 //! ```
 //!
-//! `table` lists how each flag is treated. A security flag either takes effect or is an error,
-//! never silently ignored. The exception is a data directory that comes from etcd: there a security
-//! flag without effect is only a warning, because an error would interrupt the migration.
+//! The names on the arrows are submodules, and `table` lists how each flag is treated. The result is called a *plan*.
+//!
+//! A security flag either takes effect or is an error, never silently ignored. The exception is a data directory that comes from etcd: there a security flag without effect is only a warning, because an error would interrupt the migration.
 
 mod sources;
 mod table;
@@ -58,8 +58,7 @@ pub(crate) fn plan(
         flags = flags.replaced_by_file(path, &yaml)?;
     }
 
-    // Some flags matter only at the first start. If the translation fails, retry it as for a
-    // restart, and keep the error in case this turns out to be a first start.
+    // Some flags, such as `--initial-cluster`, matter only at a member's first start. If the translation fails, retry it without them. Keep the error, which is returned below if the data directory shows that this is a first start.
     let mut first_start_errors = Vec::from_iter(flags.unsupported().map(|(_, error)| error));
     let mut plan = translate(&flags, env).or_else(|error| {
         first_start_errors.push(error.clone());
@@ -80,7 +79,7 @@ pub(crate) fn plan(
         has_member_list,
         "ignored after the first start",
     )?;
-    if let Some(given) = flags.enabled("enable-v2").filter(|_| is_from_etcd(&plan.settings)) {
+    if let Some(given) = flags.enabled("enable-v2") && is_from_etcd(&plan.settings) {
         plan.warnings.push(PreflightCheck {
             name: "flags",
             outcome: CheckResult::Warn,
@@ -99,7 +98,7 @@ fn downgrade_to_warnings(
     is_tolerated: fn(&ServerSettings) -> bool,
     reason: &str,
 ) -> Result<(), String> {
-    if let Some(error) = errors.first().filter(|_| !is_tolerated(&plan.settings)) {
+    if let Some(error) = errors.first() && !is_tolerated(&plan.settings) {
         return Err(error.clone());
     }
     plan.warnings.extend(errors.iter().map(|error| PreflightCheck {
@@ -125,10 +124,7 @@ pub(crate) fn plan_from_args(
 /// Returns the names of the variables in `env` that set a flag of etcd.
 pub(crate) fn variables(env: &[(OsString, OsString)]) -> Vec<&str> {
     let is_flag = |name: &str| table::find(&name.to_ascii_lowercase().replace('_', "-")).is_some();
-    let names = env
-        .iter()
-        .filter(|variable| !variable.1.is_empty())
-        .filter_map(|variable| variable.0.to_str());
+    let names = env.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(name, _)| name.to_str());
     let mut names: Vec<_> = names
         .filter(|variable| {
             *variable != "ETCD_VERSION" && variable.strip_prefix("ETCD_").is_some_and(is_flag)
@@ -146,6 +142,7 @@ pub(crate) fn unread_variables_warning() -> Option<String> {
     (!names.is_empty()).then(|| format!("ignored: {names}; {advice}"))
 }
 
+/// Returns the text of `mokv etcd --help`.
 pub(crate) fn help() -> String {
     let wrapped = |names| {
         let mut lines = vec![String::new()];

@@ -67,7 +67,7 @@ impl EtcdFlags {
             let rest = word.strip_prefix("--").or(word.strip_prefix('-'));
             let rest = rest.ok_or_else(|| not_a_flag(word))?;
             let (name, value) =
-                rest.split_once('=').map_or((rest, None), |pair| (pair.0, Some(pair.1)));
+                rest.split_once('=').map_or((rest, None), |(name, value)| (name, Some(value)));
             if matches!(name, "h" | "help") {
                 return Ok(None);
             }
@@ -112,8 +112,7 @@ impl EtcdFlags {
                 self.set(flag, SettingValue::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
-                // A config file overrides both values, so the conflict then matters only for a flag
-                // that must not be ignored.
+                // The flag and its variable differ. A config file overrides both, so with one the conflict matters only if the variable asks for a security feature.
                 if !has_file || flag.requests_protection(&self.values[flag.name].text) {
                     let other = earlier.origin;
                     return Err(format!("{other} and {variable} differ; remove one of them"));
@@ -130,8 +129,7 @@ impl EtcdFlags {
         let documents = yaml::documents(yaml).map_err(|problem| format!("{path}: {problem}"))?;
         let mut file =
             EtcdFlags { unused: std::mem::take(&mut self.unused), ..EtcdFlags::default() };
-        // etcd reads only the first YAML document. Later ones go into `self`, whose values are all
-        // reported as dropped below.
+        // etcd reads only the first YAML document. Add later ones to `self`, which has the flags and variables: the loop below reports all its values as having no effect.
         for (number, document) in (1..).zip(&documents) {
             match number {
                 1 => file.add_section(&format!("{path}: "), None, document)?,

@@ -171,7 +171,7 @@ impl EtcdFlag {
     /// Returns whether `text` is etcd's default. Start scripts often export the defaults, which do
     /// not ask for any feature.
     fn is_default(self, text: &str) -> bool {
-        let default = DEFAULTS.iter().find(|entry| entry.0 == self.name).map(|entry| entry.1);
+        let default = DEFAULTS.iter().find(|(name, _)| *name == self.name).map(|(_, value)| *value);
         text.is_empty() || Some(text) == default.or(self.is_switch.then_some("false"))
     }
 }

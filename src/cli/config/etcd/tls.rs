@@ -43,8 +43,7 @@ impl PortTlsFlags {
     /// certificate: etcd's procedure for enabling TLS adds the certificates first, and changes the
     /// URLs later.
     ///
-    /// The paths of a self-signed certificate are relative to the data directory. Errors about
-    /// flags that etcd would ignore too are appended to `unenforced`.
+    /// The paths of a self-signed certificate are relative to the data directory. If a flag has no effect, and etcd would ignore it too, its error is appended to `unenforced` instead of being returned.
     pub(super) fn tls(
         &self,
         flags: &EtcdFlags,
@@ -74,6 +73,7 @@ impl PortTlsFlags {
             return Ok(None);
         }
 
+        // Fails if a flag is `given`, but the flag `name` that it depends on is not.
         let needs = |given: Option<&SettingValue>, name: &str| match given {
             Some(SettingValue { origin, .. }) if flags.enabled(name).is_none() => {
                 Err(format!("{origin} needs --{name}; give that, too"))
@@ -84,10 +84,9 @@ impl PortTlsFlags {
         needs(flags.enabled(&key), &cert)?;
 
         let mut tls = TlsConfig { hosts, ..protocols };
-        let peer_ca = flags.enabled(&ca).filter(|_| self.name == PEER.name);
+        let peer_ca = if self.name == PEER.name { flags.enabled(&ca) } else { None };
         match needs(first_on(&flags_needing_ca), &ca).and(needs(peer_ca, &cert)) {
-            // With a self-signed certificate, etcd ignores the port's other TLS flags, so this is
-            // not an error there.
+            // With a self-signed certificate, etcd ignores the port's other TLS flags and starts. So only record the error; the caller decides whether it is fatal.
             Err(error) if flags.enabled(&cert).is_none() && flags.enabled(&auto).is_some() => {
                 unenforced.push(error);
             }
@@ -149,6 +148,7 @@ impl PortTlsFlags {
     }
 }
 
+/// Returns the file that the flag `name` gives, with an empty path if the flag is not set.
 fn file(flags: &EtcdFlags, name: &str) -> Result<NamedFile, String> {
     let path = flags.get(name).map(|given| values::expand_home((&given.text).into())).transpose();
     let path = path.map_err(|problem| flags.error_for(name, problem))?;

@@ -1,4 +1,6 @@
 //! Translates etcd's flags into the settings of a server.
+//!
+//! Most flags become text in a *layer*: the unparsed values of mökv's own settings, each with the flag that it came from, so that errors name that flag. The layer is then merged with the `MOKV_*` variables and parsed as for `mokv serve`. Listeners and TLS have no such settings, and are set directly. The *seeds* are the peers through which a member finds its cluster.
 
 use std::ffi::OsString;
 
@@ -30,6 +32,7 @@ const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 const STATE_FLAG: &str = "initial-cluster-state";
 
+/// The names of etcd's flags, which the server's messages use in place of those of `mokv serve`.
 const FLAG_NAMES: FlagNames = FlagNames {
     seeds: "--initial-cluster",
     initial_members: "--initial-cluster",
@@ -130,8 +133,7 @@ pub(super) fn translate(
     translator.translate_durations()?;
     let log_output = translator.translate_logging()?;
 
-    let variable =
-        |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.clone());
+    let variable = |name: &str| env.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
     let ResolvedSettings { mut settings, warnings, .. } =
         resolve_for_etcd(defaults, translator.layer, &variable)
             .map_err(|error| error.to_string())?;
@@ -218,8 +220,7 @@ impl FlagTranslator<'_> {
 
         let advertised = EtcdUrl::list(flags, "advertise-client-urls")?;
         let urls = if advertised.is_empty() { &grpc } else { &advertised };
-        // The advertised address has no scheme, and clients use TLS if any gRPC listener does. So
-        // prefer a URL with that scheme.
+        // mökv advertises one client address, without a scheme. Clients that discover it use TLS if any gRPC listener does, so prefer a URL with that scheme.
         let is_https = grpc.iter().any(|url| url.is_https);
         let best =
             EtcdUrl::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
@@ -259,6 +260,7 @@ impl FlagTranslator<'_> {
         let all = [&listening[..], &advertised, &listed, &others].concat();
         self.listen_to_peers(&listening, &all)?;
 
+        // Choose this member's own peer URL, and the flag to name in errors about it.
         let (flag, own) = match (EtcdUrl::best(&listed), EtcdUrl::best(&advertised)) {
             (Some(url), None) => ("initial-cluster", url.clone()),
             (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
@@ -284,8 +286,7 @@ impl FlagTranslator<'_> {
         if !members.is_empty()
             && !listed.iter().any(|url| urls.is_some_and(|urls| urls.contains(url)))
         {
-            // The other members have reserved this member's entry under its URL in
-            // `--initial-cluster`, so advertise that URL too.
+            // The other members expect this member at the URL that `--initial-cluster` gives for it, so advertise that URL too.
             self.network.peer_urls.extend(EtcdUrl::best(&listed).map(EtcdUrl::to_string));
         }
 
@@ -312,18 +313,16 @@ impl FlagTranslator<'_> {
         self.network.peers = self.listeners(LISTEN, listening)?;
         // With a certificate, `http` listeners accept TLS too: members that have already switched
         // to https dial this one with TLS.
-        for (_, scheme) in self
-            .network
-            .peers
-            .iter_mut()
-            .filter(|listener| tls.is_some() && listener.1 != ListenerScheme::Tls)
-        {
-            *scheme = ListenerScheme::Either;
+        for (_, scheme) in &mut self.network.peers {
+            if tls.is_some() && *scheme != ListenerScheme::Tls {
+                *scheme = ListenerScheme::Either;
+            }
         }
         self.network.peer_tls = tls;
         Ok(())
     }
 
+    /// Decides whether this member creates a cluster alone, waits for all `members` to create one, or only joins.
     fn translate_bootstrap(&mut self, members: usize) -> Result<(), String> {
         // A cluster that was created by discovery has no `--initial-cluster`. Its members look like
         // single members, but none may bootstrap a cluster alone.
@@ -337,6 +336,7 @@ impl FlagTranslator<'_> {
         Ok(())
     }
 
+    /// Sets each duration that a flag gives. Only two of the flags accept a plain number, which means milliseconds.
     fn translate_durations(&mut self) -> Result<(), String> {
         for (name, unit) in [
             ("watch-progress-notify-interval", ""),
@@ -431,6 +431,7 @@ fn given_quota(flags: &EtcdFlags) -> Result<Option<usize>, String> {
     Ok((bytes > 0 && magnitude.is_none()).then_some(bytes))
 }
 
+/// Translates etcd's flags for automatic compaction and its quota into the policy for how much history to keep.
 fn retention(flags: &EtcdFlags) -> Result<HistoryPolicy, String> {
     const RETENTION: &str = "auto-compaction-retention";
     let text = |name| flags.get(name).map(|given| &*given.text);
@@ -511,6 +512,7 @@ fn with_first(first: &EtcdUrl, urls: &[EtcdUrl]) -> Vec<String> {
         .collect()
 }
 
+/// Returns the host names and IP addresses in `urls`, sorted and without duplicates, for a self-signed certificate.
 fn hosts(urls: Vec<EtcdUrl>) -> Vec<String> {
     let with_ip = |url: EtcdUrl| url.ip().map(|ip| ip.to_string()).into_iter().chain([url.host]);
     let hosts: std::collections::BTreeSet<String> =

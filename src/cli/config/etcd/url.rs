@@ -84,10 +84,13 @@ impl EtcdUrl {
     /// Returns the host's IP address, or `None` if that needs a DNS lookup. As in Go, `localhost`
     /// means 127.0.0.1.
     pub(super) fn ip(&self) -> Option<IpAddr> {
-        let is_localhost = self.host.eq_ignore_ascii_case("localhost");
-        let ip =
-            if is_localhost { Some(Ipv4Addr::LOCALHOST.into()) } else { self.host.parse().ok() };
-        ip.filter(|_| !self.is_unix)
+        if self.is_unix {
+            None
+        } else if self.host.eq_ignore_ascii_case("localhost") {
+            Some(Ipv4Addr::LOCALHOST.into())
+        } else {
+            self.host.parse().ok()
+        }
     }
 
     /// Returns the address to listen on.
