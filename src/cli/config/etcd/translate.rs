@@ -512,7 +512,7 @@ fn with_first(first: &EtcdUrl, urls: &[EtcdUrl]) -> Vec<String> {
         .collect()
 }
 
-/// Returns the host names and IP addresses in `urls`, sorted and without duplicates, for a self-signed certificate.
+/// Returns the host names and IP addresses in `urls`, sorted and without duplicates, for `TlsConfig::hosts`.
 fn hosts(urls: Vec<EtcdUrl>) -> Vec<String> {
     let with_ip = |url: EtcdUrl| url.ip().map(|ip| ip.to_string()).into_iter().chain([url.host]);
     let hosts: std::collections::BTreeSet<String> =
