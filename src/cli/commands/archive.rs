@@ -1,9 +1,16 @@
 //! Runs and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and
 //! `prune`.
 //!
-//! A closed pipe on stdout counts as success. So these commands return a problem in the archive in
-//! preference to an output error. Otherwise `verify | head` would exit with 0 for a corrupt
-//! archive.
+//! An archive holds *bases* (full backups) of a cluster, and a log of every change since. The *archiver* is the process that writes it.
+//!
+//! - A *timeline* is the numbered history of one cluster, and its *catalog* lists its objects. A timeline has *expired* if it ended longer ago than its retention.
+//! - A *segment* is one object of the log.
+//! - A *span* is a range of revisions that can be restored.
+//! - A *hole* is a range of revisions that the cluster compacted before they were archived.
+//! - At a *reconnect point* (a "seam" in the output), the archiver reconnected and could not prove that the cluster still had the same history.
+//! - A *loss* is an object that is missing or corrupt.
+//!
+//! `mokv` exits with 0 when its stdout is a closed pipe. So if a command has both an output error and a problem in the archive, it returns the problem. Otherwise `verify | head` would exit with 0 for a corrupt archive.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -188,9 +195,7 @@ fn status(args: &ArchiveStatusArgs) -> Result<(), CliError> {
         let loss =
             archive.failed(format!("{loss}; run `{}`", archive.location.advice("archive verify")));
 
-        // A lost object fails the command only in a timeline that has not expired, and only without
-        // `--max-age`. An expired timeline stays until the operator deletes it, and must not keep
-        // failing the check of the current one.
+        // A lost object is only a warning with `--max-age`, or if its timeline has expired (ended longer ago than its retention). An expired timeline stays until the operator deletes it, and would otherwise fail every check of a healthy current timeline.
         if args.max_age.is_none() && !expired.contains_key(&catalog.timeline.number) {
             return Err(loss);
         }
@@ -226,9 +231,7 @@ fn check_age(
     )))
 }
 
-/// Returns the timelines of `listed` that have expired and that only the operator can delete, by
-/// number. Expiry depends on the other timelines too, so `all` must contain at least the end of
-/// every timeline.
+/// Returns the timelines of `listed` that ended longer ago than their retention, by number. Only the operator can delete these. A timeline expires only if another one has a later state, so `all` must contain at least the end of every timeline.
 fn find_expired(listed: &ArchiveReader, all: &ArchiveReader) -> BTreeMap<u32, ExpiredTimeline> {
     let found =
         listed.catalogs.iter().filter_map(|catalog| ExpiredTimeline::of(catalog, &all.catalogs));
@@ -242,16 +245,15 @@ fn warn_about_expired<'a>(archive: &ArchiveHandle, all: impl Iterator<Item = &'a
     }
 }
 
-/// Divides a timeline into the rows of `archive status`, each with its state and its first and last
-/// revision. Each restorable span is followed by the revisions that lie behind a reconnect point,
-/// and then by the hole before the next span. Empty ranges are left out.
+/// Divides a timeline into the rows of `archive status`, and returns each as (state, first revision, last revision).
+///
+/// Each restorable span yields up to three rows: the span itself, the revisions after it that can be restored only by replaying the log across a reconnect of the archiver, and the remaining revisions before the next span, which cannot be restored. Empty ranges are left out.
 fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevision, TimedRevision)> {
     let mut ranges = Vec::new();
     for (index, span) in catalog.spans.iter().enumerate() {
         ranges.push(("restorable", span.first, span.last));
 
-        // The gap after this span ends before the next span or, after the last one, at the end of
-        // the log that no base backup reaches.
+        // The gap after this span ends just before the next span. After the last span, there is a gap only if the log goes on beyond what can be restored, and it ends with the log.
         let next = catalog.spans.get(index + 1).map(|next_span| next_span.first);
         let end = next.map(|next_first| TimedRevision {
             revision: next_first.revision.saturating_sub(1),
@@ -259,7 +261,7 @@ fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevisio
         });
         let Some(end) = end.or(catalog.unreachable_end()) else { break };
 
-        // The start of the gap may be restorable by replaying across a reconnect point.
+        // The first part of the gap may still be restorable, by replaying the log across a reconnect of the archiver. `crossed` is the last revision of that part.
         let crossed =
             catalog.replay_path(span.last.revision + 1).map_or(span.last, |path| path.last);
         let crossed = std::cmp::min_by_key(end, crossed, |bound| bound.revision);
@@ -272,6 +274,7 @@ fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevisio
     ranges
 }
 
+/// Prints the revision ranges of each timeline. The table format adds a summary line for each.
 fn print_status(
     archive: &ArchiveHandle,
     catalogs: &[TimelineCatalog],
@@ -337,6 +340,7 @@ fn check_has_base(archive: &ArchiveHandle, reader: &ArchiveReader) -> Result<(),
     has_base.ok_or_else(|| archive.failed(NO_BASE_MESSAGE))
 }
 
+/// Deletes the objects that are older than the retention, and prints the outcome for each timeline.
 fn prune(args: &ArchivePruneArgs) -> Result<(), CliError> {
     let archive = ArchiveHandle::open(&args.url)?;
     archive.timelines(args.timeline)?;
@@ -385,6 +389,7 @@ fn print_lines(mut lines: impl Iterator<Item = String>) -> Result<(), CliError> 
     print_with(|out| lines.try_for_each(|line| out.line(format_args!("{line}"))))
 }
 
+/// Reads every object of the archive, and fails if any is missing or corrupt.
 fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
     let listing = archive.list(None, None)?;
     let mut verified = ArchiveVerifyReport::default();
@@ -398,8 +403,7 @@ fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
         }
         catalog.verify(&LocalHost, &mut verified).map_err(|error| archive.failed(error))?;
 
-        // A log without a base backup counts as a loss, unless its timeline has expired. No
-        // archiver will ever store that base backup, so the error could not be fixed.
+        // The end of a log cannot be restored without a base backup, so report that backup as missing. Skip a timeline that ended longer ago than its retention: no archiver will ever add the backup, so the operator could not fix the error.
         if let Some(end) = catalog.unreachable_end()
             && !is_expired
         {
@@ -407,9 +411,9 @@ fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
             verified.losses.push(ArchiveError::Missing(base));
         }
 
-        // Test each range behind a reconnect point by assembling the state at its last revision.
+        // Some revisions can be restored only by replaying the log across a reconnect of the archiver. Test each such range by assembling the state at its last revision.
         for (_, _, last) in
-            revision_ranges(catalog).into_iter().filter(|range| range.0 == RECONNECT_STATE)
+            revision_ranges(catalog).into_iter().filter(|(state, ..)| *state == RECONNECT_STATE)
         {
             let at = Some(RestorePoint::Revision(last.revision));
             if let Err(why) =
@@ -452,9 +456,7 @@ impl ArchiveLogArgs {
         Err(CliError::Usage(why.to_owned()))
     }
 
-    /// Returns whether `part` is a hole in the log that may hide changes between `--since` and
-    /// `--until`. The times of a hole say when the archiver discovered it, not when the missing
-    /// changes happened.
+    /// Returns whether `part` is a hole (revisions that were compacted before they were archived) that may hide changes between `--since` and `--until`. The missing changes have no times of their own. They happened after the log was last known to be complete, and before the archiver discovered the hole.
     fn is_relevant_hole(&self, part: &SegmentSlice) -> bool {
         let extent = part.segment.header.extent;
         let is_before =
@@ -467,6 +469,7 @@ impl ArchiveLogArgs {
     }
 }
 
+/// Prints the archived changes that `args` selects. Goes on past missing revisions, and fails at the end if there were any.
 fn log(args: &ArchiveLogArgs) -> Result<(), CliError> {
     args.check()?;
     let archive = ArchiveHandle::open(&args.url)?;
@@ -479,7 +482,7 @@ fn log(args: &ArchiveLogArgs) -> Result<(), CliError> {
         }
     }
 
-    // Find the revision at which to start reading. For a time, that is the last revision before it.
+    // Find the revision at which to start reading. For a time, that is the last restorable revision before it.
     let first = match args.since {
         Some(RestorePoint::Revision(revision)) => revision,
         Some(RestorePoint::Time(time_ms)) => {

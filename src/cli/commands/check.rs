@@ -53,7 +53,7 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
     let key = args.key.as_deref().unwrap_or(DEFAULT_KEY);
     let format = args.client.output.unwrap_or(OutputFormat::Table);
     args.client.run_at_each(|clients| async move {
-        // Check through every endpoint, because they may belong to different clusters.
+        // Look for an existing value through every endpoint, because the endpoints may belong to different clusters.
         for (_, client) in &clients {
             ensure_key_unused(client, key).await?;
         }
@@ -70,6 +70,7 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
 /// Fails if the key has a value, so that user data is not overwritten. A value left by an
 /// interrupted check is accepted.
 async fn ensure_key_unused(client: &Client, key: &str) -> Result<(), CliError> {
+    // A value from an earlier check is `VALUE_PREFIX` and an endpoint, so it ends in a port.
     let port_in = |value: &[u8]| {
         let endpoint = str::from_utf8(value).ok()?.strip_prefix(VALUE_PREFIX)?.trim();
         let (_, port) = endpoint.rsplit_once(':').filter(|(host, _)| !host.contains(' '))?;

@@ -1,4 +1,6 @@
 //! Runs a server's preflight checks without starting the server: `mokv doctor`.
+//!
+//! The preflight checks are those that a server makes before it starts, such as whether its ports are free and its directory is writable. The settings to examine come either from the options of `mokv serve`, or from etcd's flags and `ETCD_*` variables, as `mokv etcd` would read them.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -36,7 +38,7 @@ pub(crate) struct DoctorArgs {
 /// The resolved configuration of the server that `mokv doctor` examines.
 pub(super) struct ExaminedServer {
     pub(super) settings: ServerSettings,
-    /// A check that reports whether etcd's flags and variables were used. `None` if there are none.
+    /// A line for the report that says whether the settings came from etcd's flags and variables, or these were ignored. `None` if no such flag or variable was given.
     source: Option<PreflightCheck>,
     warnings: Vec<PreflightCheck>,
     files: OtherFiles,
@@ -45,7 +47,10 @@ pub(super) struct ExaminedServer {
 /// Rewrites `mokv doctor FLAGS` to `mokv doctor etcd FLAGS` if `FLAGS` parse as flags of etcd.
 /// Otherwise returns `None`.
 pub(crate) fn insert_etcd_word(words: &[OsString]) -> Option<Vec<OsString>> {
-    let (command, flags) = words.split_at_checked(2).filter(|split| split.0[1] == "doctor")?;
+    let (command, flags) = words.split_at_checked(2)?;
+    if command[1] != "doctor" {
+    return None;
+    }
     EtcdFlags::from_words(flags).ok()??;
     Some([command, &["etcd".into()], flags].concat())
 }
@@ -53,7 +58,7 @@ pub(crate) fn insert_etcd_word(words: &[OsString]) -> Option<Vec<OsString>> {
 /// Resolves the settings to examine: those of `mokv serve`, or those of `mokv etcd` if etcd's
 /// `flags` or `ETCD_*` variables are given.
 ///
-/// The variables are ignored if an option of `mokv serve` already identifies a server.
+/// The variables are ignored if an option of `mokv serve` already identifies a server, for example by its name or data directory.
 pub(super) fn resolve_server(
     serve: &ServeArgs,
     flags: &[OsString],
@@ -83,12 +88,16 @@ pub(super) fn resolve_server(
         return Ok(ExaminedServer { settings, source, warnings, files });
     }
 
+    // With an empty environment, this finds only the options that are not set by a variable.
     if let Some(serve_option) = serve.server_identifying_origin(&|_| None)? {
         return Err(usage!(
             "{serve_option} is not among the flags of etcd; put those after the word `etcd`"
         ));
     }
-    let words = &flags[usize::from(flags.first().is_some_and(|word| is_etcd(word)))..];
+    let words = match flags {
+    [first, rest @ ..] if is_etcd(first) => rest,
+    _ => flags,
+    };
     let env = [&serve.to_variables(), env].concat();
     let TranslatedFlags { settings, warnings, config_file, log_output, .. } =
         etcd::plan_from_args(words, &env).map_err(CliError::Usage)?;

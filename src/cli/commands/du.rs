@@ -1,4 +1,6 @@
 //! Shows which keys take the memory of a cluster: `mokv du`.
+//!
+//! Keys are grouped like files. A *folder* is a key prefix that ends in the separator, and its *entries* are the keys and subfolders directly in it. mökv lists the entries with their sizes, page by page. etcd has no such call, so the command reads all its keys and adds them up.
 
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
@@ -20,7 +22,7 @@ use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
 /// The bounds of the number of entries requested per page, which adapts to the link's speed. The
 /// upper bound is also the server's limit.
 const PAGE_ENTRIES: RangeInclusive<usize> = 256..=8192;
-/// A server also ends a page once its names total this many bytes per requested entry.
+/// The server's budget for the names in a page, per requested entry. A page of long names ends early, so its size is measured in these units too.
 const NAME_BYTES_PER_ENTRY: usize = 128;
 
 const HELP: &str = "\
@@ -59,9 +61,11 @@ pub(crate) struct DuArgs {
 struct FolderUsage {
     /// The largest entries so far. The next page may add more keys to the last one.
     entries: Vec<BrowseEntry>,
-    /// The number of entries, including those dropped from `entries`. `total` is their sum.
+    /// The number of entries, including the small ones that were dropped from `entries`.
     count: usize,
+    /// The sum of all entries, including the dropped ones.
     total: BrowseEntry,
+    /// The memory that a compaction would free, for all keys of the cluster.
     history_bytes: u64,
 }
 
@@ -73,11 +77,13 @@ struct LeasesAndQuotas {
 
 pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
     args.client.fill_from_etcd_env_if_no_local_server();
-    let (args, limit) = (&args, if args.limit == 0 { usize::MAX } else { args.limit });
+    let args = &args;
+    let limit = if args.limit == 0 { usize::MAX } else { args.limit };
     args.client.run(|client| async move {
         let mut request = BrowseRequest::default();
         request.prefix = args.prefix.clone().into();
         request.separator = args.separator.clone().into();
+        // etcd does not implement this call, so `quotas` is `None` exactly for etcd.
         let quotas = match fetch_quotas(&client, request.clone()).await {
             Err(error) if error.is_unimplemented() => None,
             quotas => Some(quotas?),
@@ -171,8 +177,7 @@ async fn measure_etcd(
     Ok(folder)
 }
 
-/// Returns an entry that counts only `pair`, named for the subfolder that contains it, or else for
-/// the key.
+/// Returns an entry with the sizes of the single key `pair`. If the key lies in a subfolder of `prefix`, the entry has the name of that subfolder, and otherwise the key itself.
 fn entry_of(
     pair: &KeyValue,
     BrowseRequest { prefix, separator, .. }: &BrowseRequest,
@@ -193,6 +198,7 @@ fn entry_of(
 }
 
 impl FolderUsage {
+    /// Counts `entry`. Entries arrive in key order, so parts of the same subfolder are adjacent, and are merged.
     fn add(&mut self, entry: BrowseEntry, limit: usize) {
         add(&mut self.total, &entry);
         if let Some(last) = self.entries.last_mut().filter(|last| last.name == entry.name) {
@@ -218,7 +224,7 @@ fn add(sum: &mut BrowseEntry, entry: &BrowseEntry) {
     sum.memory_bytes += entry.memory_bytes;
 }
 
-/// Returns what a quota counts for the keys of an entry.
+/// Returns the bytes that the keys of `entry` count against a quota: their size, and a fixed charge for each key.
 fn charge_bytes(entry: &BrowseEntry) -> u64 {
     entry.size_bytes + entry.keys * KEY_CHARGE_BYTES as u64
 }
@@ -259,6 +265,7 @@ fn print(
     print_rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], folder.entries.iter().map(line), &json)
 }
 
+/// Returns the rows of the table: the largest entries, the sum of the others and the total. For mökv, the history, the leases and the quotas follow.
 fn table(folder: &FolderUsage, extras: Option<&LeasesAndQuotas>) -> Vec<[String; 5]> {
     let FolderUsage { entries, count, total, history_bytes } = folder;
     let size = |bytes: u64| HumanBytes(bytes).to_string();

@@ -1,4 +1,6 @@
 //! Changes a value in the user's editor: `mokv edit`.
+//!
+//! The value is copied to a temporary file, the *draft*. The edited text is written back only if the key still has the old value. If the write fails, the draft is kept, so that no work is lost.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};
@@ -117,9 +119,13 @@ fn not_written_error(key: &str, problem: &str) -> CliError {
 
 /// Removes the final line ending that most editors add, unless `old` already ended with one.
 fn without_added_newline(old: &[u8], mut new: Vec<u8>) -> Vec<u8> {
-    if !old.ends_with(b"\n") && new.pop_if(|byte| *byte == b'\n').is_some() && !old.ends_with(b"\r")
-    {
-        new.pop_if(|byte| *byte == b'\r');
+    if old.ends_with(b"\n") {
+    return new;
+    }
+
+    let had_newline = new.pop_if(|byte| *byte == b'\n').is_some();
+    if had_newline && !old.ends_with(b"\r") {
+    new.pop_if(|byte| *byte == b'\r');
     }
     new
 }
@@ -179,8 +185,7 @@ impl EditDraft {
         Ok(text)
     }
 
-    /// Keeps the draft's directory if it holds text other than `old`, and prints the names of those
-    /// files. A killed editor may have saved to a second file.
+    /// Keeps the draft's directory if it holds text other than `old`, and prints the names of those files. Looks at all files in it, because an editor that is killed may save its buffer to a second file.
     fn keep_if_changed(mut self, old: &[u8]) {
         if self.read().is_ok_and(|text| text == old) {
             let _ = std::fs::remove_file(&self.path);

@@ -33,6 +33,7 @@ pub(crate) fn etcd_arguments(words: &[OsString]) -> Option<&[OsString]> {
     }
 }
 
+/// Translates etcd's flags `words` and its `ETCD_*` variables into mökv's settings, and runs a server with them. Prints the help or the version instead if the flags ask for that.
 pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     let Some(flags) = EtcdFlags::from_words(words).map_err(CliError::Usage)? else {
         return print(help().as_bytes());
@@ -57,6 +58,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     }
 
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
+    // The server calls this to read its settings again. The log file is opened only to check that it can be written.
     let reread = move || {
         let TranslatedFlags { settings, log_output, .. } = read()?;
         log_output.as_deref().map(open_log).transpose()?;

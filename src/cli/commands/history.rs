@@ -1,6 +1,8 @@
 //! Prints the versions of a key, from the cluster's history, an archive or a backup:
 //! `mokv history`.
 //!
+//! An *archive* holds full backups of a cluster (*bases*) and a log of its changes, with their times. A *timeline* is the history of one cluster in an archive. A *gap* is a range of revisions that the source lacks in the middle of the history.
+//!
 //! Each source is read once, oldest version first, and each version is printed as it arrives. So
 //! the memory use does not grow with the number of versions.
 
@@ -117,14 +119,14 @@ async fn print_from_cluster(
     Ok(())
 }
 
-/// Prints the versions in one timeline of an archive. Returns a description of the revisions and
-/// times that the timeline covers.
+/// Prints the versions in one timeline (the history of one cluster) of an archive. Returns a description of the revisions and times that the timeline covers.
 fn print_from_archive(
     listing: &ArchiveListing<'_>,
     history_printer: &mut HistoryPrinter<'_>,
 ) -> Result<String, CliError> {
     let catalog = listing.choose(None)?;
-    let last = catalog.bases.iter().map(|base| base.revision).fold(catalog.revisions().1, u64::max);
+    let (_, last_logged) = catalog.revisions();
+    let last = catalog.bases.iter().map(|base| base.revision).fold(last_logged, u64::max);
     let mut times = None;
     history_printer.has_times = true;
 
@@ -132,7 +134,8 @@ fn print_from_archive(
         match archived {
             ArchiveHistoryItem::Logged(change) => {
                 history_printer.has_started = true;
-                times.get_or_insert((change.time_ms, 0)).1 = change.time_ms;
+                let (_, last_ms) = times.get_or_insert((change.time_ms, 0));
+                *last_ms = change.time_ms;
                 change.events().try_for_each(|event| {
                     history_printer.print(&for_client(event), Some(change))
                 })?;

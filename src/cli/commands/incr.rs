@@ -1,4 +1,4 @@
-//! Adds to a counter: `mokv incr`.
+//! Adds to a counter, which is a key whose value is a decimal number: `mokv incr`.
 
 use mokv_client::{Item, Value};
 

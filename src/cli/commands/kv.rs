@@ -1,4 +1,4 @@
-//! The commands `mokv get`, `set` and `delete`.
+//! Reads, writes and removes keys: `mokv get`, `set` and `delete`.
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
@@ -166,10 +166,12 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns whether a server responds at `endpoint`. An etcd server responds with "unimplemented",
-/// which counts.
+/// Returns whether a server responds at `endpoint`. etcd does not have mökv's status call, so its "unimplemented" error counts as a response.
 async fn is_reachable(client: &Client, endpoint: &str) -> bool {
-    client.status(endpoint).await.err().is_none_or(|error| error.is_unimplemented())
+    match client.status(endpoint).await {
+    Ok(_) => true,
+    Err(error) => error.is_unimplemented(),
+    }
 }
 
 pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
@@ -191,7 +193,7 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
         let is_rejected =
             matches!(written, Ok(None) | Err(Error::Invalid { .. } | Error::Other { .. }));
         if args.ttl.is_some() && is_rejected {
-            // The new lease is unused. If revoking it fails, it expires by itself.
+            // The write was rejected, so the lease that was just granted for `--ttl` is unused. If revoking it fails, it expires by itself.
             let _ = client.revoke(lease).await;
         }
 

@@ -97,7 +97,7 @@ pub(crate) enum LeaseSubcommand {
     List(ClientArgs),
 }
 
-// An existing lease.
+// The arguments of the subcommands that act on an existing lease.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LeaseTargetArgs {
     /// The hexadecimal lease id
@@ -164,6 +164,7 @@ fn or_empty_if_unavailable<T: Default>(users: Result<T, Error>) -> Result<T, Err
     })
 }
 
+/// Renews a lease and prints a line after each renewal, until the lease is gone. With `is_once`, returns after the first renewal.
 async fn keep_alive(
     client: Client,
     target: &LeaseTargetArgs,
@@ -271,6 +272,7 @@ fn print_lease(args: &ClientArgs, plain: &str, lease: Lease) -> Result<(), CliEr
     )
 }
 
+/// Prints one result in the format that `--output` selects: `plain`, a table with one `row`, or `json`.
 fn print<const N: usize>(
     args: &ClientArgs,
     plain: &str,

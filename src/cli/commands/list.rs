@@ -9,7 +9,7 @@ use crate::cli::exit::{CliError, failed, note};
 use crate::cli::leases::LeaseTtlCache;
 use crate::cli::output::{OutputFormat, OutputPrinter, PAIR_HEADER, escape, json_value};
 
-/// The most rows of a table. All rows are held in memory to align the columns.
+/// The maximum number of rows of a table. All rows are held in memory to align the columns.
 const MAX_TABLE_ROWS: usize = 10_000;
 
 /// The suffix of a hint that is printed when a key or prefix containing `*` matched nothing.

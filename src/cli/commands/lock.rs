@@ -1,6 +1,8 @@
 //! Holds a lock or leads an election while a command runs, or until a signal arrives: `mokv lock`
 //! and `elect`.
 //!
+//! Both follow etcd's protocol. Each *candidate* creates a key with a lease below `NAME/`, and the key with the lowest create revision holds the lock. A *blocker* is a key that is ahead of this candidate's.
+//!
 //! If the lease cannot be renewed, the command is stopped before the lease can expire, so that two
 //! holders never run at once:
 //!
@@ -134,6 +136,7 @@ pub(crate) fn elect(args: &ElectArgs) -> Result<(), CliError> {
     }
 }
 
+/// Prints the leader of the election, and again at each change.
 async fn listen(client: Client, args: &ElectArgs) -> Result<(), CliError> {
     let is_json = args.holder.client.streams_json()?;
     let mut observer = client.observe(&args.name);
@@ -142,6 +145,7 @@ async fn listen(client: Client, args: &ElectArgs) -> Result<(), CliError> {
     }
 }
 
+/// Waits for the lock `name` with `value` in this candidate's key, holds it, releases it, and exits the process. Returns only on an error.
 fn campaign(name: &str, value: &str, holder: &LockHolderArgs) -> Result<(), CliError> {
     let is_json = holder.client.streams_json()?;
     holder.client.run(|client| async move {
@@ -262,7 +266,7 @@ async fn hold(
     }
 }
 
-/// Runs the command, and stops it if the lock may be lost. Returns the exit code.
+/// Runs the command, and stops it if the lock may be lost. `held_at` is the revision at which the lock was found to be held. Returns the exit code.
 async fn supervise(
     candidate: &Candidate,
     held_at: u64,
@@ -286,15 +290,13 @@ async fn supervise(
 
     let ttl = candidate.lease().ttl;
     let code = tokio::select! {
-        // Check for the loss first. If this process was suspended, both may be ready, and the
-        // command may have finished without the lock.
+        // Check for the loss of the lock first. If this process was suspended, the lock may have been lost and the command may have ended meanwhile. The command's result then does not count, because it may have run without the lock.
         biased;
         () = candidate.lost(ttl / 4) => None,
         code = job.wait(signals) => Some(code),
     };
 
-    // Stop all descendants, unless the command exited by itself: only then may its daemons outlive
-    // it.
+    // If the lock may be lost or a signal has ended the command, stop all its descendants too. A command that exited by itself may leave daemons running.
     if code.is_none() || job.was_interrupted() {
         let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
         job.terminate(kill_at, signals).await;
@@ -313,6 +315,7 @@ fn report_lost(candidate: &Candidate) -> i32 {
     EXIT_LOST
 }
 
+/// Prints the key of the current holder, with its create revision as the fencing revision.
 fn print(leader: Option<KeyValue>, is_json: bool) -> Result<(), CliError> {
     let mut printer = OutputPrinter::stdout();
     match leader.map(|kv| KeyValue { mod_revision: kv.create_revision, ..kv }) {

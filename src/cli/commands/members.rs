@@ -1,4 +1,6 @@
-//! The commands `mokv servers`, `member add`, `leave`, `remove` and `transfer-leadership`.
+//! Lists and changes the members of a cluster: `mokv servers`, `member add`, `leave`, `remove` and `transfer-leadership`.
+//!
+//! A new server normally joins by itself. `member add` only reserves an entry in the member list for its address, which some clusters require first. In the client's `Server`, `id` is the member's name, and `node_id` its unique id.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -100,7 +102,7 @@ pub(crate) struct TransferLeadershipArgs {
     client: ClientArgs,
 }
 
-/// A member in JSON.
+/// One member in the JSON output of `mokv servers`.
 #[derive(Serialize)]
 struct ServerLine<'a> {
     name: &'a str,
@@ -145,8 +147,7 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
     let members = client.member_list().await?.members;
     let servers = client.servers().await?;
 
-    // An entry without client URLs may also be a real member whose address is unconfirmed, so check
-    // the list of servers too.
+    // A reserved entry has no client URLs. But neither has a member that has joined and whose address is not confirmed yet, so also require that the list of servers lacks the name.
     let is_reserved = |member: &Member| {
         member.client_urls.is_empty() && servers.iter().all(|server| server.id != member.name)
     };
@@ -163,7 +164,7 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
     }
 }
 
-/// Returns the peer URL for an address. The scheme does not decide whether peers use TLS.
+/// Returns the peer URL for an address. Adds `http://` if it has no scheme, which is right even if the peers use TLS, because the scheme does not decide that.
 fn peer_url(addr: &str) -> Result<String, String> {
     let url = if addr.contains("://") { addr.to_owned() } else { format!("http://{addr}") };
     if are_valid_urls(std::slice::from_ref(&url)) {

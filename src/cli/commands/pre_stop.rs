@@ -4,14 +4,14 @@
 //! ```text
 //!   the pod's StatefulSet            the hook
 //!   ------------------------------------------------------------------------------------
-//!   no longer includes the pod       removes dead members that are also scaled away, then this one
+//!   no longer includes the pod       removes dead members whose pods it no longer includes, then this one
 //!   is deleted, or has no replicas   returns at once: all pods stop
 //!   still includes the pod           waits until the other voters are healthy
 //! ```
 //!
-//! If a StatefulSet changes during a rollout, Kubernetes before 1.37 stops the next pod without
-//! checking the other pods. Without the wait, two of three members would be down. The StatefulSet
-//! may also change during the wait, so the hook reads it again before each decision.
+//! A pod's *ordinal* is its number in the StatefulSet. A *rollout* replaces the pods one at a time, from the highest ordinal to the lowest.
+//!
+//! If a StatefulSet changes during a rollout, Kubernetes before 1.37 stops the next pod without checking the other pods. Without the wait, two of three members would be down. The StatefulSet may also change during the wait, so the hook reads it again before each decision.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -28,8 +28,7 @@ use crate::cli::kubernetes::{KubernetesPod, StatefulSet, StatefulSetLookup};
 /// How long the hook waits for all other voters to be healthy. After that a healthy majority is
 /// enough, so that one dead member cannot block a rollout.
 const ALL_HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
-/// The remaining time limit once the rollout has been rolled back. Kubernetes replaces pods in the
-/// order of their ordinals, so the broken pod may not be replaced until this pod has stopped.
+/// How much longer the hook waits at most once the rollout has been rolled back. The unhealthy member may then be a pod with the broken version. Kubernetes replaces pods in the order of their ordinals, so it may not repair that pod until this one has stopped.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// If the Kubernetes API has not responded within this time, the hook assumes that the pod will be
 /// restarted.
@@ -165,9 +164,9 @@ impl PreStopHook {
         self.stateful_set.as_ref().map(|set| termination_reason(self.pod.ordinal, set))
     }
 
+    /// Stores the StatefulSet that was just read, and shortens the deadline after a rollback.
     fn update(&mut self, set: StatefulSet) {
-        // This pod has not been replaced yet, so the rollout cannot have completed. It must have
-        // been rolled back.
+        // The StatefulSet was rolling out, and no longer is. This pod has not been replaced yet, so the rollout cannot have completed. It must have been rolled back.
         if self.stateful_set.as_ref().is_some_and(StatefulSet::is_rolling_out)
             && !set.is_rolling_out()
         {
@@ -229,8 +228,7 @@ impl PreStopHook {
         true
     }
 
-    /// Returns whether it has been safe to stop this member for long enough. Meanwhile removes dead
-    /// members that were scaled away.
+    /// Returns whether it has been safe to stop this member for long enough. Also removes any dead members whose pods the StatefulSet no longer includes.
     async fn is_safe_to_restart(&mut self) -> bool {
         let Some(others) = self.other_voters().await else { return true };
         if !others.leaving.is_empty() {

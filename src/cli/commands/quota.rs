@@ -1,4 +1,4 @@
-//! Sets, lists and deletes the quotas of prefixes: `mokv quota`.
+//! Sets, lists and deletes quotas: `mokv quota`. A quota limits the total size of the keys with one prefix, and of their values. etcd has no such quotas.
 
 use indicatif::HumanBytes;
 use mokv_client::{BrowseQuota, Client, Error};

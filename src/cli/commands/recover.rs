@@ -1,5 +1,9 @@
 //! Recovers a cluster that has lost its majority, by forcing a new cluster from one surviving
 //! member: `mokv recover`.
+//!
+//! The command asks the running server on this machine for a *plan*, which names the other *survivors* and the *silent* members, which do not respond. After a confirmation, that server restarts as the only member of a new cluster. The *bump* is the amount by which it raises the revision, so that the revisions of lost writes are not reused.
+//!
+//! `--rejoin` is for the other survivors. It *quarantines* a member's data, which means that it moves the data aside, so that the server joins the new cluster as an empty one.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -113,6 +117,7 @@ fn data_dir(args: &RecoverArgs) -> Result<Option<PathBuf>, CliError> {
     })
 }
 
+/// Returns the text that shows the operator what the recovery would do. `bump` is the minimum increase of the revision, or 0 for none.
 fn describe(plan: &RecoveryPlan, bump: u64) -> String {
     let RecoveryPlan { name, log, revision, survivors, silent } = plan;
     let revision = revision.map_or("unknown".to_owned(), |revision| revision.to_string());
@@ -137,6 +142,7 @@ fn describe(plan: &RecoveryPlan, bump: u64) -> String {
     )
 }
 
+/// Returns the instructions for adding the other members to the recovered cluster.
 fn next_steps(
     plan: &RecoveryPlan,
     RecoveredCluster { revision, is_managed }: RecoveredCluster,
@@ -160,6 +166,7 @@ fn next_steps(
     )
 }
 
+/// Moves a member's old data aside, so that it joins the recovered cluster at its next start, and prints what to do next.
 fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<(), CliError> {
     let RejoinOutcome { seed, quarantine, is_managed } = recovery::rejoin(settings, is_dry_run)
         .map_err(|error| with_path(&settings.data_dir, error))?;

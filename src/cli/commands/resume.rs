@@ -1,4 +1,6 @@
 //! Lets a member start again after a forced recovery has fenced it: `mokv resume`.
+//!
+//! A *forced recovery* makes a new cluster from one member of an old one. A member of the old cluster that learns of this is *fenced*: it stops, and refuses to start again, so that the two clusters cannot both serve clients. This command lifts that refusal.
 
 use std::path::PathBuf;
 

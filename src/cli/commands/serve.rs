@@ -16,7 +16,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
     start(settings, Box::new(reread), warnings, etcd::unread_variables_warning())
 }
 
-/// Starts logging and runs the server. `warning` is logged first, then `warnings`.
+/// Starts logging and runs the server. `warning` is logged first, then `warnings`. The server calls `reread` to read its settings again while it runs.
 pub(super) fn start(
     settings: ServerSettings,
     reread: SettingsReader,

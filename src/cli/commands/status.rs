@@ -1,5 +1,8 @@
-//! `mokv status`: fetches the status of every member, and checks that they form one healthy
-//! cluster.
+//! Fetches the status of every member, and checks that they form one healthy cluster: `mokv status`.
+//!
+//! A *fault* is a problem that makes the command fail. Members may be briefly behind or without a leader, so the command polls until they *settle* (show no fault), or a time limit has passed.
+//!
+//! The endpoint may be a *tunnel*, such as `kubectl port-forward`, through which only one member can be reached. The members *beyond the tunnel* count as healthy if the leader reports that they follow its log.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -20,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The role of a restored server that is waiting for the other restored members to start.
 const RESTORED: &str = "restored";
 const NON_VOTER: &str = "non-voter";
-/// The percentage of the memory limit at which the alert `MokvMemoryFilling` fires.
+/// The percentage of the memory limit from which a member gets a warning. The Prometheus alert for filling memory fires at the same level.
 const FILLING_PERCENT: u64 = 80;
 
 const STATUS_HELP: &str = "\
@@ -95,8 +98,8 @@ type StatusResponse = (String, Result<Status, Error>);
 pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
     args.client.fill_from_etcd_env();
     args.client.run_at_each(|mut clients| async move {
-        clients.sort_by(|a, b| a.0.cmp(&b.0));
-        clients.dedup_by(|a, b| a.0 == b.0);
+        clients.sort_by(|(addr, _), (other, _)| addr.cmp(other));
+        clients.dedup_by(|(addr, _), (other, _)| addr == other);
         let (_, client) = &clients[0];
         let mut responses =
             fetch_statuses(client, clients.iter().map(|(addr, _)| addr.clone())).await;
@@ -121,7 +124,7 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         faults.splice(..0, unlocated.iter().map(|member| no_address_message(member)));
 
         let mut all_responses = [&responses[..], &beyond_tunnel].concat();
-        all_responses.sort_by(|a, b| a.0.cmp(&b.0));
+        all_responses.sort_by(|(addr, _), (other, _)| addr.cmp(other));
         let format = args.client.output.unwrap_or(OutputFormat::Table);
         let printed = print_with(|out| print_status(out, format, &all_responses, &unlocated));
         if !beyond_tunnel.is_empty() {
@@ -142,8 +145,7 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
             faults,
         )?;
         check_credentials(client).await?;
-        // The result of printing comes last: a closed pipe exits with success, which must not hide
-        // a fault.
+        // Return an output error only if there was no fault. A closed pipe makes `mokv` exit with 0, which would hide the fault.
         printed
     })
 }
@@ -227,7 +229,7 @@ async fn fetch_statuses(
 ) -> Vec<StatusResponse> {
     let fetch_one = |addr: String| async move { (addr.clone(), client.status(&addr).await) };
     let mut responses = join_all(addrs.map(fetch_one)).await;
-    responses.sort_by(|a, b| a.0.cmp(&b.0));
+    responses.sort_by(|(addr, _), (other, _)| addr.cmp(other));
     responses
 }
 
@@ -239,8 +241,7 @@ fn ok_responses(responses: &[StatusResponse]) -> impl Iterator<Item = (&String, 
 /// Fetches the status of the `members` that are not in `responses` yet, and adds them. `source` is
 /// the status of the endpoint that `client` calls.
 ///
-/// If that endpoint is a tunnel, other members may be healthy but unreachable from here. Those that
-/// follow the leader are returned instead of added.
+/// If that endpoint is a tunnel, such as a port-forward, other members may be healthy but unreachable from here. Those that the leader reports as following its log are returned instead of added, so that they do not count as failed.
 async fn discover(
     client: &Client,
     source: &Status,
@@ -261,8 +262,7 @@ async fn discover(
     let results = join_all(asked).await;
 
     let mut alive = Vec::new();
-    // Assume a tunnel only if the endpoint's own member is unreachable at its advertised address.
-    // Otherwise an unreachable member is a real fault.
+    // Assume that the endpoint is a tunnel only if its own member is unreachable at its advertised address too. Otherwise this machine can reach the members' network, and an unreachable member has really failed.
     if results.iter().any(|(response, _)| response.is_err())
         && let Some(own) = members.iter().find(|member| member.node_id == source.node_id)
         && fetch_member_status(client, own, &source.cluster_id).await.is_err()
@@ -342,8 +342,7 @@ async fn poll_until_settled(client: &Client, responses: &mut Vec<StatusResponse>
             }
         }
 
-        // If only a minority responded, keep polling: a leader that has just lost its majority
-        // takes some time to notice.
+        // If only a minority responded, keep polling even without a problem. A leader that has just lost its majority takes some time to notice, and looks healthy until then.
         let is_minority = (1..=responses.len() / 2).contains(&ok_responses(responses).count());
         if problems.is_empty() && !is_minority || Instant::now() >= deadline {
             return problems;
@@ -367,8 +366,7 @@ fn find_faults(responses: &[StatusResponse], committed: u64) -> Vec<String> {
         return vec![format!("{addr} and {other} belong to different clusters")];
     }
 
-    // The message for a lost majority already includes every member's note, so the faults below
-    // omit them in that case.
+    // After a lost majority, `lost_majority_message` already includes each member's `unready_caveat`. The messages for single members below then omit it.
     let statuses = ok_responses(responses).map(|(_, status)| status);
     let is_majority_lost = has_lost_majority(statuses.clone());
     let remedy = is_majority_lost.then(|| lost_majority_message(statuses));
@@ -511,8 +509,7 @@ fn print_status(
     }
 }
 
-/// Returns the format of a member's store, or `None` while it is recovering and the rest of its log
-/// may still raise the format.
+/// Returns the version of the data format of a member's store. Returns `None` while the member is recovering and the rest of its log may still raise that version.
 fn store_format(status: &Status) -> Option<u32> {
     let may_be_higher = status.recovering && status.store_format < status.latest_store_format;
     (!may_be_higher).then_some(status.store_format)

@@ -1,4 +1,6 @@
 //! Creates a CA, and issues the certificates of members and clients: `mokv tls`.
+//!
+//! The CA has a folder, and each member or client gets a subfolder of it. A member's certificate has the member's own hosts, and also the *peer name*: a DNS name that all members of a cluster share, and by which they recognize each other.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -113,14 +115,14 @@ enum CertificateHolder {
     Client,
 }
 
+/// Issues or renews the certificate of a member. Warns if a renewed one lacks the member's address.
 fn member(args: &TlsMemberArgs) -> Result<(), CliError> {
     let mut subject = args.issuing.subject(&args.name, CertificateHolder::Member)?;
     let folder = args.issuing.dir.join(&args.name);
     let first_host = dialed_host(&subject.hosts).cloned();
 
     if !args.hosts.is_empty() {
-        // `mokv tls` puts the peer name last, so a renewal keeps the last name. Other tools may put
-        // it elsewhere, so prefer the expected name if the certificate has it.
+        // The hosts are replaced, but the peer name (the DNS name that all members share) must stay. `mokv tls` puts it last, so a renewal keeps the last name. Other tools may put it elsewhere, so prefer the expected name if the certificate has it.
         let last = subject.hosts.last().filter(|_| !subject.hosts.contains(&args.peer_name));
         let peer_name = last.unwrap_or(&args.peer_name).clone();
         subject.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
@@ -131,8 +133,7 @@ fn member(args: &TlsMemberArgs) -> Result<(), CliError> {
         (!args.issuing.renew).then(|| member_settings(args)),
     )?;
 
-    // Only warn if the old host is missing, because the member may be about to move to another
-    // address.
+    // A renewed certificate that lacks the member's current address is a warning and not an error, because the member may be about to move to another address.
     if args.issuing.renew
         && let Some(host) = bound_host(&folder).or(first_host)
         && !certifies_host(&folder, &host)
@@ -199,6 +200,7 @@ impl IssueArgs {
         Ok(subject)
     }
 
+    /// Writes the certificate for `subject` into the subfolder `name`, with any `settings` for the member's config file, and prints when it expires.
     fn issue(
         &self,
         name: &str,

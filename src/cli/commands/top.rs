@@ -1,4 +1,6 @@
 //! Shows the clients and keys that cause the load of a cluster: `mokv top`.
+//!
+//! On a terminal, the command redraws its tables every second. Otherwise it prints a *one-off report*. Each row has four *rates* per second (calls, bytes, time and errors), and one of its calls as an *example*.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -15,15 +17,15 @@ use crate::cli::output::{self, OutputFormat, OutputPrinter, escape, json_value};
 
 /// The pause between two requests. Members report their counters at the same interval.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum time over which a one-off report counts calls.
+/// The minimum time over which calls are counted when the tables are printed only once.
 const MIN_SAMPLE_MS: u64 = 5_000;
-/// The longest wait for a one-off report to cover [`MIN_SAMPLE_MS`].
+/// The longest wait for the members to count calls for [`MIN_SAMPLE_MS`].
 const MAX_WAIT: Duration = Duration::from_secs(7);
-/// The default number of rows per table in a one-off report.
+/// The number of rows per table if neither `--limit` nor the terminal's height decides it.
 const DEFAULT_ROWS: usize = 10;
 /// The number of screen lines taken by the summary, headers and blank lines rather than by rows.
 const FRAME_LINES: usize = 12;
-/// The most characters of a name in a table.
+/// The maximum number of characters of a name in a table.
 const MAX_CELL_CHARS: usize = 48;
 
 const HELP: &str = "\
@@ -107,6 +109,7 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
                 let fitting = if lines == 0 {
                     DEFAULT_ROWS
                 } else {
+                    // The four tables share the lines.
                     usize::saturating_sub(lines, FRAME_LINES) / 4
                 };
                 sort_and_truncate(&mut top, args.sort, args.limit.unwrap_or(fitting.max(1)));
@@ -144,11 +147,13 @@ fn sort_and_truncate(top: &mut Top, sort: TopSortKey, limit: usize) {
     top.watches.truncate(limit);
 }
 
+/// Returns the calls, the bytes, the seconds spent in calls and the errors, each per second.
 fn amounts(rates: Option<Rates>) -> [f64; 4] {
     let Rates { calls, bytes, seconds, errors, .. } = rates.unwrap_or_default();
     [calls, bytes, seconds, errors]
 }
 
+/// Prints the totals, and the tables of clients, prefixes, keys and watches.
 fn print(top: &Top, printer: &mut OutputPrinter<impl io::Write>) -> Result<(), CliError> {
     let [calls, bytes, time, errors] = rate_cells(top.total);
     let state = if top.counted_ms == 0 { "; counting" } else { "" };
@@ -207,6 +212,7 @@ fn example(row: &TopRow) -> TopCall {
     row.example.clone().unwrap_or_default()
 }
 
+/// Returns the table cells for the address, the user and the user agent of `call`.
 fn caller(call: &TopCall) -> [String; 3] {
     [&call.address, &call.user, &call.agent]
         .map(|field| if field.is_empty() { "-".to_owned() } else { cell(field) })

@@ -1,4 +1,6 @@
 //! Runs a transaction that is written as text: `mokv txn`.
+//!
+//! The syntax is etcdctl's. Empty lines divide the input into three *parts*: the comparisons, the operations if all of them hold, and the operations otherwise.
 
 use std::io::{self, Write};
 
@@ -69,8 +71,7 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
         let response = client.txn(request).await?;
         let has_run_branch = response.succeeded || has_other_branch;
 
-        // Report a false comparison before the result of printing, because a closed pipe exits with
-        // success.
+        // If a comparison was false, return that error even if printing failed too. A closed pipe makes `mokv` exit with 0, which would hide it.
         let printed = print(response, format);
         if !has_run_branch {
             return Err(failed!("a comparison is false; nothing was written"));
@@ -119,9 +120,7 @@ fn print(response: TxnResponse, format: OutputFormat) -> Result<(), CliError> {
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
-    // A part that has only comments is probably an accident, and shifts the later operations to the
-    // wrong part. `comment` is the line number of the first comment while the current part has
-    // nothing else. `lone_comment` is that of an earlier part that ended so.
+    // A comment between two empty lines forms a part of its own. That is probably an accident, and would shift the later operations to the wrong part. `comment` is the line number of the first comment while the current part has nothing else. `lone_comment` is the line number of a comment in an earlier part that had nothing else.
     let mut comment = None;
     let mut lone_comment = None;
     let mut is_empty = true;
@@ -170,6 +169,7 @@ fn bytes_of(word: &str) -> Result<Vec<u8>, String> {
     Ok(unquote(word)?)
 }
 
+/// Parses a comparison such as `mod("KEY") = "12"`.
 fn comparison(line: &str) -> Result<Compare, String> {
     let syntax_error = || "write a comparison as mod(\"KEY\") = \"NUMBER\"".to_owned();
     let (target, rest) = line.split_once('(').ok_or_else(syntax_error)?;
@@ -220,6 +220,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
     })
 }
 
+/// Parses a line with a `put`, `get` or `del`.
 fn operation(line: &str) -> Result<RequestOp, String> {
     let (words, mut flags) = arguments(line)?;
     let keys_only = flags.extract_if(.., |flag| *flag == "--keys-only").count() > 0;

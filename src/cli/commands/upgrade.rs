@@ -1,4 +1,6 @@
 //! Finalizes an upgrade of the cluster: `mokv upgrade finish`.
+//!
+//! After a new release is installed, the store keeps its old data format, so that the members can still go back to the previous release. Finalizing raises the format to the latest one that all members support.
 
 use clap::Subcommand;
 

@@ -1,9 +1,8 @@
 //! Makes the users, roles and quotas of a cluster match a file: `mokv auth apply`.
 //!
-//! The command is idempotent: a second run changes nothing and revokes no token. Setting a password
-//! revokes the user's tokens, so the command first logs in with each password to test whether it is
-//! already set. While access control is off, every login succeeds and cannot test a password. Each
-//! run then deletes the users that have a `password-file`, and adds them again.
+//! The *policy* is the parsed file. The command compares it with the cluster, plans a list of changes, and executes them as an *administrator*, which is any user with the role root.
+//!
+//! The command is idempotent: a second run changes nothing and revokes no token. Setting a password revokes the user's tokens, so the command first logs in with each password to test whether it is already set. While access control is off, every login succeeds, so this test is impossible. Each run then deletes the users that have a `password-file`, and adds them again.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -185,15 +184,14 @@ async fn execute_all(
     printed
 }
 
-/// Executes one change, with two special cases that avoid users with `no_password`. The server
-/// silently ignores a password that is later set for such a user.
+/// Executes one change, but never leaves a user with etcd's `no_password` option. The server silently ignores a password that is later set for such a user, so a later run could not add one.
 async fn execute(
     change: AuthChangeRequest,
     client: &Client,
     cluster_state: &ClusterAuthState,
 ) -> Result<(), CliError> {
     match change {
-        // A random password is unusable too, but a later run can replace it.
+        // The policy gives this user no password. A random one allows no login either, but unlike `no_password` a later run can replace it.
         AuthChangeRequest::AddUser { user, password: None } => {
             let random =
                 generate::<[u8; 32]>(&SystemRandom::new()).expect("the system has randomness");
@@ -269,9 +267,7 @@ async fn read_roles(
     Ok(roles.into_iter().collect())
 }
 
-/// The client that the run uses as an administrator, and the policy that supplies other
-/// credentials. The run may need those, because it can change the password or the roles of its own
-/// user.
+/// Keeps the run logged in as an administrator. The run may change the password or the roles of its own user, and so lock itself out. It then replaces `client` with one that uses the password of an administrator in `policy`.
 struct AdminLogin<'a> {
     policy: &'a AuthPolicy,
     client: Client,

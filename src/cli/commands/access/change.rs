@@ -152,9 +152,7 @@ async fn set_password(client: &Client, user: &str, password: &SecretText) -> Res
     };
     client.user_change_password(request).await?;
 
-    // The server accepts a new password for a `no_password` user and ignores it, so test it by
-    // logging in. Other login errors are dropped: the password was changed, and their text would
-    // claim that nothing was.
+    // The server accepts a new password for a `no_password` user and ignores it, so test it by logging in. Only a rejected password counts. Any other error of the login is dropped, because it would tell the user that the command failed although the password has been changed.
     if can_log_in(client, user, password).await == Ok(false) {
         return Err(CliError::Failed(format!(
             "the user {} was made with --no-password, and ignores the password; remove it with \

@@ -20,6 +20,7 @@ pub(crate) enum PermissionAccess {
 }
 
 impl PermissionAccess {
+    /// Returns the lowest access level that includes both `self` and `other`.
     pub(super) fn union(self, other: PermissionAccess) -> PermissionAccess {
         if self == other { self } else { PermissionAccess::Readwrite }
     }
@@ -32,11 +33,12 @@ pub(super) struct PermissionRange {
     pub(super) end: Bytes,
 }
 
-/// Says how far a range extends from its first key.
+/// How far a range extends from its first key.
 pub(super) enum RangeExtent<'a> {
     SingleKey,
     Prefix,
     FromKey,
+    /// All keys up to, but not including, this one.
     Before(&'a str),
 }
 
@@ -48,6 +50,7 @@ impl PermissionRange {
             RangeExtent::SingleKey if key.is_empty() => {
                 return Err("the key is empty; give a key, or a prefix".to_owned());
             }
+            // An empty `key` stands for the lowest possible key, "\0".
             RangeExtent::Before(end) if end <= key.max("\0") => {
                 return Err(format!(
                     "the range is empty; give an end that sorts after {}",
@@ -71,6 +74,7 @@ impl PermissionRange {
 impl fmt::Display for PermissionRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = escape(&self.key);
+        // As in etcd, an empty `end` means a single key, and "\0" means no upper bound.
         match (&*self.key, &*self.end) {
             (_, []) => write!(f, "key {key}"),
             ([] | [0], [0]) => f.write_str("all keys"),

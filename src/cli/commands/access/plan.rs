@@ -139,16 +139,16 @@ pub(super) fn plan_role_changes(
             };
 
             let entries = current_access.remove(range).unwrap_or_default();
-            // Widen the access to the union of old and new first, and narrow it later with the
-            // revocations. A change from read to write thus never leaves the role without access in
-            // between.
+            // Change the access in two steps. Among the grants, widen it to the union of the old and the new access. Among the revocations, which run later, narrow it to the new access. A user that gets the old access from another role in the same run thus never loses it in between.
             let before = entries.iter().copied().reduce(PermissionAccess::union);
             let combined = before.map_or(access, |before| before.union(access));
             if before != Some(combined) {
                 grants.push(grant(combined));
             }
             if combined != access {
-                revocations.extend((entries.len() > 1).then(|| revoke(range)));
+                if entries.len() > 1 {
+                revocations.push(revoke(range));
+                }
                 revocations.push(grant(access));
             }
         }

@@ -1,4 +1,4 @@
-//! Reads and checks the file of `mokv auth apply`. docs/security.md has its format.
+//! Parses and validates the policy file of `mokv auth apply`: a YAML file with the users, roles and quotas that a cluster should have. docs/security.md describes its format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,7 @@ use crate::server::{MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
 /// The users, roles and quotas that a cluster should have.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct AuthPolicy {
+    /// The file's `enabled` field, if it has one. True turns access control on; false leaves it as it is.
     pub(super) enabled: Option<bool>,
     pub(super) roles: BTreeMap<String, BTreeMap<PermissionRange, PermissionAccess>>,
     pub(super) users: BTreeMap<String, PolicyUser>,
@@ -44,6 +45,7 @@ pub(super) struct PolicyUser {
 /// A function that reads a password from the file with the given name.
 type ReadPassword<'a> = &'a dyn Fn(&str) -> Result<SecretText, String>;
 
+/// Parses the policy file `text`, and calls `read` for each password file that it names. Returns the first error, with the path of the value that caused it.
 pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<AuthPolicy, PolicyError> {
     let path = YamlPath::default();
     let mut documents = yaml::documents(text).map_err(|problem| path.error(problem))?;
@@ -103,6 +105,7 @@ pub fn check(text: &[u8]) -> Result<(), String> {
     parsed.map(drop).map_err(|error| error.describe(text))
 }
 
+/// Parses one item of a role's list, such as `{access: read, prefix: app/}`.
 fn parse_permission(value: YamlValue<'_>) -> Result<RolePermission, PolicyError> {
     let path = value.path.clone();
     let [access, prefix, key, from_key, end] =
@@ -125,6 +128,7 @@ fn parse_permission(value: YamlValue<'_>) -> Result<RolePermission, PolicyError>
     Ok(RolePermission { access, range })
 }
 
+/// Parses the entry of the user `name`. The user root always gets the role root.
 fn parse_user(
     name: &str,
     value: YamlValue<'_>,

@@ -228,6 +228,7 @@ pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
         UserCommand::Add { name: SecretText(name), no_password, new, client } => {
             let has_password_flag =
                 new.new_password_file.is_some() || new.new_user_password.is_some();
+            // `NAME:PASSWORD` is split only if no flag says what the password is. Otherwise a colon is part of the name.
             let (user, password) = match name.split_once(':') {
                 _ if no_password => (&*name, None),
                 Some((user, given)) if !has_password_flag => {
@@ -352,6 +353,7 @@ async fn prepare_root(client: &Client, args: &ClientArgs) -> Result<(), CliError
         .await
 }
 
+/// Returns the message that etcdctl prints after making `change`.
 fn confirmation(change: &AuthChangeRequest) -> String {
     match change {
         AuthChangeRequest::Enable => "Authentication Enabled".to_owned(),
@@ -387,6 +389,7 @@ fn print_names(
     })
 }
 
+/// Prints a row for each permission of the roles that `read_roles` returns.
 fn print_permissions(
     args: &ClientArgs,
     read_roles: impl AsyncFnOnce(&Client) -> Result<Vec<String>, Error>,

@@ -51,8 +51,8 @@ fn line_of(node: &YamlNode, keys: &[String]) -> Option<usize> {
     let (first, rest) = keys.split_first()?;
     let (line_node, value) = match node {
         YamlNode::Mapping(entries) => {
-            let is_first = |key: &YamlNode| matches!(key, YamlNode::Scalar(scalar) if scalar.written == *first);
-            entries.iter().find(|(key, _)| is_first(key)).map(|(key, value)| (key, value))?
+            let matches_first = |key: &YamlNode| matches!(key, YamlNode::Scalar(scalar) if scalar.written == *first);
+            entries.iter().find(|(key, _)| matches_first(key)).map(|(key, value)| (key, value))?
         }
         YamlNode::List(items) => {
             items.get(first.parse::<usize>().ok()? - 1).map(|item| (item, item))?

@@ -1,4 +1,4 @@
-//! Makes the calls of `mokv bench`, and counts them.
+//! Generates the load of `mokv bench`: makes puts and gets from many tasks, and records their latencies and errors.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher, RandomState};
@@ -18,8 +18,10 @@ use tokio_util::sync::CancellationToken;
 /// The estimated memory that a store uses per key version, in addition to the key prefix and the
 /// value.
 const VERSION_OVERHEAD_BYTES: u64 = 200;
-/// The maximum number of calls, and of bytes, in flight while the keys are first written.
-const MAX_FILL_IN_FLIGHT: (u64, u64) = (256, 8 << 20);
+/// The maximum number of puts in flight while the keys are first written.
+const MAX_FILL_CALLS: u64 = 256;
+/// The maximum size of the puts in flight while the keys are first written.
+const MAX_FILL_BYTES: u64 = 8 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -34,6 +36,7 @@ pub(super) enum BenchWorkload {
 
 /// Why a benchmark stops before its duration is over.
 pub(super) enum BenchStopReason {
+    /// The run has used up its share of the cluster's free space.
     Memory,
     Signal(i32),
     /// A call failed with an error that later calls would get too.
@@ -43,6 +46,7 @@ pub(super) enum BenchStopReason {
 /// The state that all benchmark threads share.
 pub(super) struct BenchLoad {
     prefix: String,
+    /// The number of keys. Their names are `prefix` followed by 0, 1, 2 and so on.
     keys: u64,
     value: Bytes,
     random: RandomState,
@@ -61,6 +65,7 @@ pub(super) struct BenchStats {
     /// The latencies of the successful calls, in microseconds and to about 1%.
     latencies: DDSketch,
     pub(super) errors: u64,
+    /// One of the errors, as an example for the report.
     pub(super) error: Option<Error>,
     pub(super) elapsed: Duration,
 }
@@ -80,21 +85,17 @@ impl BenchWorkload {
 
 impl BenchLoad {
     pub(super) fn new(prefix: String, keys: u64, value_bytes: usize, max_bytes: u64) -> BenchLoad {
-        let (random, started_at, started_call_count, success_count, stop, stopping) =
-            Default::default();
-        let value = vec![b'v'; value_bytes].into();
-        let remaining_bytes = max_bytes.into();
         BenchLoad {
-            prefix,
-            keys,
-            value,
-            random,
-            remaining_bytes,
-            started_at,
-            started_call_count,
-            success_count,
-            stop,
-            stopping,
+        prefix,
+        keys,
+        value: vec![b'v'; value_bytes].into(),
+        random: RandomState::default(),
+        remaining_bytes: max_bytes.into(),
+        started_at: OnceLock::new(),
+        started_call_count: AtomicU64::new(0),
+        success_count: AtomicU64::new(0),
+        stop: OnceLock::new(),
+        stopping: CancellationToken::new(),
         }
     }
 
@@ -121,7 +122,7 @@ impl BenchLoad {
 
     /// Writes each key once.
     pub(super) async fn fill(self: &Arc<Self>, client: &Client) {
-        let tasks = (MAX_FILL_IN_FLIGHT.1 / self.put_bytes()).clamp(1, MAX_FILL_IN_FLIGHT.0);
+        let tasks = (MAX_FILL_BYTES / self.put_bytes()).clamp(1, MAX_FILL_CALLS);
         let fill = |first| {
             let load = Arc::clone(self);
             let client = client.clone();
@@ -195,7 +196,7 @@ impl BenchLoad {
         }
     }
 
-    /// Makes one call, unless the load has stopped.
+    /// Makes one call for the key with the number `key`. Returns `None`, without a call, once the benchmark has been told to stop.
     async fn call(&self, client: &Client, key: u64, call: BenchCall) -> Option<Result<(), Error>> {
         let take = |left: u64| left.checked_sub(self.put_bytes());
         if call == BenchCall::Put
@@ -204,7 +205,11 @@ impl BenchLoad {
             self.stop(BenchStopReason::Memory);
         }
 
-        let key = self.stop_reason().is_none().then(|| format!("{}{key}", self.prefix))?;
+        if self.stop_reason().is_some() {
+        return None;
+        }
+
+        let key = format!("{}{key}", self.prefix);
         let result = match call {
             BenchCall::Put => {
                 client.send_put(PutRequest::new(key, self.value.clone())).await.map(drop)
@@ -243,7 +248,10 @@ impl BenchStats {
     fn record(&mut self, result: Result<(), Error>, latency: Duration) {
         match result {
             Ok(()) => self.latencies.add(latency.as_secs_f64() * 1e6),
-            Err(error) => (self.errors, self.error) = (self.errors + 1, Some(error)),
+            Err(error) => {
+            self.errors += 1;
+            self.error = Some(error);
+            }
         }
     }
 
@@ -260,7 +268,9 @@ impl BenchStats {
 
     /// Returns the latency at the quantile `quantile` (0 to 1) of the successful calls.
     pub(super) fn latency_ms(&self, quantile: f64) -> Option<f64> {
-        Some(self.latencies.quantile(quantile).ok()??.min(self.latencies.max()?).round() / 1e3)
+        let estimate_micros = self.latencies.quantile(quantile).ok()??;
+        let max_micros = self.latencies.max()?;
+        Some(estimate_micros.min(max_micros).round() / 1e3)
     }
 }
 

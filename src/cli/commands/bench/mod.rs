@@ -1,4 +1,6 @@
-//! Measures a cluster of mökv or etcd: `mokv bench`.
+//! Measures the throughput and latency of a cluster of mökv or etcd: `mokv bench`.
+//!
+//! A run writes only under a new random prefix, uses at most half of the cluster's free space, and deletes its keys at the end. The `load` module makes the calls.
 
 mod load;
 
@@ -41,6 +43,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of attempts to remove the benchmark's keys. An overloaded cluster may need
 /// several.
 const MAX_REMOVAL_ATTEMPTS: usize = 5;
+/// etcd's default quota, which is assumed if neither the server nor `--quota` gives one.
 const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 
 /// Measures throughput and latency.
@@ -114,14 +117,13 @@ impl BenchArgs {
 
 fn parse_run_time(text: &str) -> Result<Duration, String> {
     const YEAR: Duration = Duration::from_hours(365 * 24);
-    Some(values::time_limit(text)?)
-        .filter(|limit| *limit <= YEAR)
-        .ok_or("give at most 365d".to_owned())
+    let limit = values::time_limit(text)?;
+    if limit <= YEAR { Ok(limit) } else { Err("give at most 365d".to_owned()) }
 }
 
 fn parse_value_size(text: &str) -> Result<usize, String> {
     let bytes = if text.trim() == "0" { 0 } else { values::size(text)? };
-    Some(bytes).filter(|size| *size <= MAX_VALUE_BYTES).ok_or("give at most 1MiB".to_owned())
+    if bytes <= MAX_VALUE_BYTES { Ok(bytes) } else { Err("give at most 1MiB".to_owned()) }
 }
 
 pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
@@ -148,6 +150,7 @@ let free = HumanBytes(free_bytes);
 
         let mut signals = SignalReceiver::forwarded()?;
         let run = BenchRun { args, client, connector, load: Arc::clone(&load), free_bytes };
+        // The first signal stops the load. A second one abandons the removal of the keys too.
         let interrupted = async {
             load.stop(BenchStopReason::Signal(signals.next().await.as_raw()));
             note!("stopping, and removing the keys");
@@ -168,6 +171,7 @@ let free = HumanBytes(free_bytes);
         }
 
         match (removed, load.stop_reason()) {
+            // The user may not write under the prefix, so no key is left behind.
             (Err(error), _) if error.is_permission_denied() && load.success_count() == 0 => reported,
             (Err(error), _) => Err(keys_left_error(error.to_string())),
             (Ok(()), Some(BenchStopReason::Signal(signal))) => std::process::exit(signal_exit_code(*signal)),
@@ -195,6 +199,7 @@ async fn remove(client: &Client, prefix: &str) -> Result<(), mokv_client::Error>
 }
 
 impl BenchRun<'_> {
+    /// Writes the keys if the workload reads them, then runs the load on all threads and merges their statistics.
     async fn measure(&self) -> Result<BenchStats, CliError> {
         let BenchArgs { workload, concurrency, duration, rate, threads, keys, .. } = *self.args;
         if workload.reads() {
@@ -207,6 +212,7 @@ impl BenchRun<'_> {
         for thread in 0..threads {
             let load = Arc::clone(&self.load);
             let connector = self.connector.clone();
+            // Divides `concurrency` among the threads, including the remainder.
             let tasks = (concurrency + thread) / threads;
             running.spawn_blocking(move || {
                 connector
@@ -269,6 +275,7 @@ impl BenchRun<'_> {
         note!("to drop the history of all keys now, run `{compact}`, and on etcd also `{defrag}`");
     }
 
+    /// Prints the results. Fails if any call failed, or if none was made.
     fn report(&self, stats: &BenchStats) -> Result<(), CliError> {
         let stopped_by = match self.load.stop_reason() {
             None => "duration",
@@ -310,8 +317,7 @@ impl BenchRun<'_> {
         let format = self.args.client.output.unwrap_or(OutputFormat::Table);
         let printed = print_rows(format, &header, [row], &report);
 
-        // Failed calls take precedence over the result of printing, because a closed stdout pipe
-        // exits with success.
+        // Report failed calls even if printing failed too. A closed pipe on stdout makes `mokv` exit with 0, which would hide them.
         match &stats.error {
             Some(error) => Err(failed!("{errors} calls failed, such as: {error}")),
             None if report.calls == 0 => Err(failed!(

@@ -1,16 +1,16 @@
 //! Runs a command against a throw-away cluster: `mokv dev -- COMMAND`.
 //!
 //! ```text
-//!   mokv dev -- COMMAND ── signals ──────────> the command, with a guard as under `mokv lock`
+//!   mokv dev -- COMMAND ── signals ──────────> the command
 //!       │   ▲
 //!  pipe │   │ the endpoints
 //!       ▼   │
 //!   mokv dev --keeper ───────────────────────> the servers, and their directory
 //! ```
 //!
-//! The keeper is a child process that runs the cluster. It stops the cluster and removes its
-//! directory when its stdin pipe closes, which also happens if this process is killed. The keeper
-//! has its own process group, so a signal to this process's group does not reach it.
+//! The *keeper* is a child process that runs the cluster. It stops the cluster and removes its directory when its stdin pipe closes, which also happens if this process is killed. The keeper has its own process group, so a signal to this process's group does not reach it.
+//!
+//! The *job* is the command with all processes that it starts. As under `mokv lock`, these end even if this process is killed.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
@@ -62,7 +62,7 @@ const PROXY_VARS: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "grpc_p
 #[derive(Serialize, Deserialize)]
 pub(super) struct DevClusterAccess {
     endpoints: Vec<String>,
-    /// The CA, a certificate and its key.
+    /// The paths of the CA certificate, the client certificate and its key, in this order. `None` if the cluster does not use TLS.
     tls: Option<[PathBuf; 3]>,
 }
 
@@ -116,13 +116,10 @@ fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
         return;
     }
 
-    // Programs differ in which spelling they read first, and fall back to the other. So set both,
-    // each starting from the value that it would have resolved to.
-    let value =
-        |name: &str| inherited.iter().find(|variable| variable.0 == name && !variable.1.is_empty());
+    // Programs differ in which spelling they read first, and fall back to the other. So add the address to both. If one is unset or empty, start it from the other's value, so that the hosts listed there still bypass the proxy.
+    let value = |wanted: &str| inherited.iter().find(|(name, value)| name == wanted && !value.is_empty());
     for (name, fallback) in [("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")] {
-        let mut hosts =
-            value(name).or(value(fallback)).map_or_default(|variable| variable.1.clone());
+    let mut hosts = value(name).or(value(fallback)).map_or_default(|(_, hosts)| hosts.clone());
         if hosts != "*" {
             hosts.push(if hosts.is_empty() { "127.0.0.1" } else { ",127.0.0.1" });
             command.env(name, hosts);
@@ -130,8 +127,7 @@ fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
     }
 }
 
-/// Starts a keeper process with `keeper_flags`, and runs the command `argv` against its cluster.
-/// Returns the exit code.
+/// Starts the keeper (the child process that runs the cluster) with `keeper_flags`, and runs the command `argv` against that cluster. Returns the exit code.
 pub(super) async fn run(argv: &[OsString], keeper_flags: Vec<OsString>) -> Result<i32, CliError> {
     let mut signals = SignalReceiver::forwarded()?;
     let mut keeper = start_keeper(keeper_flags)?;
@@ -148,12 +144,11 @@ pub(super) async fn run(argv: &[OsString], keeper_flags: Vec<OsString>) -> Resul
         }
     };
 
-    // `wait` closes the keeper's stdin, which stops the cluster. It fails if the job's cleanup has
-    // already reaped the keeper.
+    // `wait` closes the stdin of the keeper process, which makes it stop the cluster. `wait` fails if the cleanup after the command has already reaped the keeper; its exit code is then unknown.
     let keeper_code = keeper.wait().await.ok().and_then(|status| status.code());
     scratch::remove_abandoned(&std::env::temp_dir());
 
-    // If the keeper failed, it has already printed the reason.
+    // `code` is `None` if the keeper process failed to start the cluster. It has then already printed the reason, so only its exit code is passed on.
     Ok(code.or(keeper_code.filter(|code| *code != 0)).unwrap_or(CliExitCode::Failure as i32))
 }
 
@@ -172,6 +167,7 @@ fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
     started.map_err(|error| failed!("cannot start the cluster: {error}"))
 }
 
+/// Runs the command `argv`, then ends any processes that it left running. Returns its exit code.
 async fn run_job(
     argv: &[OsString],
     access: &DevClusterAccess,

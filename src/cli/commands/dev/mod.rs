@@ -1,9 +1,10 @@
 //! Runs a cluster on this machine for experiments: `mokv dev`.
 //!
-//! The servers are child processes of the same executable, started with the ordinary flags of
-//! `mokv serve`. This process shows their startup, restarts any that exit, and stops all of them on
-//! Ctrl-C. Their data is kept for the next run. The `command` module instead runs one command
-//! against a temporary cluster.
+//! The servers are child processes of the same executable, started with the ordinary flags of `mokv serve`. This process shows their startup, restarts any that exit, and stops all of them on Ctrl-C. Their data is kept for the next run.
+//!
+//! `mokv dev -- COMMAND` instead runs one command against a temporary cluster (see `command`). It starts a child process, the *keeper* (`mokv dev --keeper`), which runs the cluster with the code of this file until its stdin closes.
+//!
+//! A node's *plan* holds its settings and command line. The *tuning* is the set of server options that the user gave, which all nodes share.
 
 mod command;
 mod plan;
@@ -156,6 +157,7 @@ fn warn_of_unused_settings(tuning: &DevTuning) {
     environment::misspelled(config::env_names()).for_each(|problem| warning!("{problem}"));
 }
 
+/// Chooses the data directory and the ports, checks that all nodes can start, and runs them until they are told to stop.
 async fn run_cluster(args: &DevArgs, tuning: &DevTuning) -> Result<(), CliError> {
     // Catch signals first: their default action would end this process before it removes its
     // temporary directory.
@@ -245,8 +247,7 @@ async fn supervise(
         failure = monitor_nodes(plans, events, &mut nodes, purpose, &mut screen) => Err(failure),
     };
 
-    // `monitor_nodes` has dropped the event receiver, so no task can block on sending an event and
-    // miss the order to stop.
+    // The `select!` has dropped `monitor_nodes`, and with it the receiver of the events. So no node's task can block on a full event queue and miss the order to stop.
     let is_throw_away = purpose == DevClusterUse::Command { keeps_data: false };
     orders.send_replace(if is_throw_away { SupervisorOrder::Kill } else { SupervisorOrder::Stop });
     screen.show_stopping();
@@ -265,6 +266,7 @@ async fn supervise(
     result
 }
 
+/// Waits until stdin is closed, and discards its input.
 async fn end_of_stdin() {
     let (sender, ended) = oneshot::channel();
     std::thread::spawn(move || {

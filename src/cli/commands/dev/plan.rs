@@ -7,7 +7,9 @@
 //!   node-3   ...
 //! ```
 //!
-//! With the default bases, node-1 has the default ports, so that `mokv get` needs no `--endpoints`.
+//! With the default base ports, node-1 has the default ports, so that `mokv get` needs no `--endpoints`.
+//!
+//! The *tuning* is the set of server options that the user gave to `mokv dev`. All servers share it.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -70,9 +72,7 @@ pub(super) fn node_name(node: usize) -> String {
     format!("node-{}", node + 1)
 }
 
-/// Plans one server on 127.0.0.1 for each of `ports`. Only the first may bootstrap, and only if no
-/// other server belongs to a cluster. Each server has all others as seeds, so that any one of them
-/// may be down at the start.
+/// Plans one server on 127.0.0.1 for each of `ports`. Only the first may bootstrap a new cluster, and it does so only if no other server already belongs to one. Each server gets the addresses of all others to join, so that any one of them may be down at the start.
 pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &DevTuning) -> Vec<NodePlan> {
     let gossip_addr = |ports: &NodePorts| format!("127.0.0.1:{}", ports.peers);
     let plan_of = |(node, own): (usize, &NodePorts)| {

@@ -71,8 +71,7 @@ impl PortReservations {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
 
-            // Set SO_REUSEADDR only after binding. With it set, the kernel could have picked a port
-            // that another socket already shares.
+            // SO_REUSEADDR lets the server bind this port too. Set it only after binding: if it were set before, the kernel could pick a port that another socket already shares.
             socket.set_reuse_address(true)?;
             let addr = socket.local_addr()?.as_socket().expect("the socket is of IPv4");
             self.0.push(socket);

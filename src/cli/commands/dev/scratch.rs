@@ -1,5 +1,4 @@
-//! Creates the temporary directory of a throw-away cluster, and removes directories that killed
-//! runs have left behind.
+//! Creates the temporary directory for the cluster of `mokv dev -- COMMAND`, and removes directories that killed runs have left behind.
 
 use std::fs::{self, File, Permissions};
 use std::io;

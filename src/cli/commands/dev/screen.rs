@@ -23,13 +23,15 @@ const TAIL_LINES: usize = 10;
 pub(super) struct DevScreen {
     lines: MultiProgress,
     nodes: Vec<NodeLine>,
-    /// The user's command owns the terminal, so only errors and node exits are shown.
+    /// True under `mokv dev -- COMMAND`, where the command uses the terminal. Only errors and node exits are shown then.
     is_quiet: bool,
 }
 
 struct NodeLine {
     name: String,
+    /// The path of the node's log file, ready for display.
     log: String,
+    /// When the node first started, or last exited. Its startup time is counted from here.
     since: Instant,
     bar: ProgressBar,
 }
@@ -74,7 +76,7 @@ impl DevScreen {
         self.inform(&text);
     }
 
-    /// Shows that a node ended and when it starts again.
+    /// Shows that a node's process has exited, as described by `how`, and restarts after `pause`.
     pub(super) fn show_ended(&mut self, node: usize, how: &str, pause: Duration) {
         let line = &mut self.nodes[node];
         line.since = Instant::now();

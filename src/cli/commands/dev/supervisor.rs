@@ -8,8 +8,10 @@
 //!     after a     │        ▼                 ▼
 //!     pause       └──────── ended ◄──────────┘
 //!
-//!   Order::Stop in any state: SIGTERM, then SIGKILL after a time limit or on Order::Kill
+//!   in any state, on Stop: SIGTERM, then SIGKILL after a time limit or on Kill
 //! ```
+//!
+//! The *supervisor* is the main task of `mokv dev`. It sends each node's task a [`SupervisorOrder`], and receives [`NodeEvent`]s. A node's *plan* holds its settings and command line.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -53,7 +55,7 @@ pub(crate) enum SupervisorOrder {
     Kill,
 }
 
-/// An event of the server whose index in the plan is `node`.
+/// A change in the state of one server. `node` is the index of the server, counted from 0.
 #[derive(Debug)]
 pub(crate) struct NodeEvent {
     pub(crate) node: usize,
@@ -69,8 +71,7 @@ pub(crate) enum NodeEventKind {
     Ended { description: String, was_killed: bool, pause: Duration },
 }
 
-/// Keeps one server running until the order to stop, then stops it. Clears the log file of the plan
-/// first.
+/// Runs the server that `plan` describes, and restarts it whenever it exits. Stops it and returns once `orders` says so. Clears the server's log file first.
 ///
 /// # Errors
 /// When the log file or the process cannot be created.
@@ -118,8 +119,7 @@ pub(crate) async fn keep_running(
 fn spawn(plan: &NodePlan) -> io::Result<Child> {
     let log = OpenOptions::new().append(true).open(&plan.log_path)?;
     let mut command = Command::new(own_program(std::env::current_exe().ok()));
-    // The settings that apply are already in the plan's flags. Remove the user's variables, so that
-    // no others take effect.
+    // `plan.arguments()` already has every setting that applies to this server. Remove the user's configuration variables, which may hold settings that are meant for another server.
     for name in config::env_names() {
         command.env_remove(name);
     }

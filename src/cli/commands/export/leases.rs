@@ -75,8 +75,7 @@ impl ImportedLeases {
         };
         self.calls.call_each(BTreeMap::from_iter(granted), check).await?;
 
-        // Check the map and not just the responses above: a concurrent batch may have marked the
-        // lease first.
+        // Look at all entries again, and not only at the leases that were just queried. A concurrent batch may have marked a lease as ended before this call, and that lease was then not queried.
         Ok(entries.any(|entry| self.lease_for(entry).is_none()))
     }
 }

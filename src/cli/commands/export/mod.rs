@@ -1,9 +1,7 @@
 //! Copies keys and values as JSON Lines: `mokv export` reads them from a cluster, a backup or an
 //! archive, and `mokv import` writes them into a cluster.
 //!
-//! This file implements the export. `format` defines and parses the lines, `leases` carries the
-//! expiry of keys over to the import, and `old_file` decides whether the file of an earlier export
-//! may be overwritten.
+//! This file implements the export, and `import` the import. `format` defines and parses the lines, `leases` carries the expiry of keys over to the import, and `old_file` decides whether the file of an earlier export may be overwritten.
 
 pub(in crate::cli) mod format;
 mod import;
@@ -136,7 +134,7 @@ fn replace_file(args: &ExportArgs, target: &Path) -> Result<ExportSummary, CliEr
     Ok(exported)
 }
 
-/// Writes the lines to `out`, and passes each written key to `on_written`.
+/// Reads the keys from the source that `args` names, writes a line for each to `out`, and passes each written key to `on_written`. `failed` converts a write error into the command's error.
 fn write_lines(
     args: &ExportArgs,
     out: impl Write,
@@ -198,6 +196,7 @@ async fn read_cluster(
     args: &ExportArgs,
     mut on_key: impl FnMut(&KeyValue, Option<LeaseExpiry>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
+    // A progress bar would garble the exported lines on the same terminal.
     let is_on_screen = args.file == Path::new("-") && io::stdout().is_terminal();
     let bar = if is_on_screen { ProgressBar::hidden() } else { key_progress_bar(Some(0)) };
     let mut pages =

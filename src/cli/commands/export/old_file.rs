@@ -2,6 +2,8 @@
 //! overwritten or set aside ([`OldFileDecision`]). This keeps a scheduled export from destroying
 //! the last good copy after the cluster has lost its data.
 //!
+//! If the new export lacks over half of the old keys, the old file is renamed to `FILE.previous`, which the next such export replaces. If there is also proof that the keys were lost rather than deleted, the file is kept permanently, as `FILE.kept-N`. One such proof is a *rollback*: the cluster was rebuilt or restored, and no longer has the history in which the old file was written.
+//!
 //! The old file is read once, a line at a time. The comparison holds an 8-byte hash of each new
 //! key, and a small sample of the keys that are missing from the new export.
 
@@ -31,8 +33,7 @@ pub(super) enum ExportOrigin {
     Cluster(Box<ClientConnector>),
     /// A backup or an archive that ends at this revision.
     Backup(u64),
-    /// A point of an archive that the user chose with `--at`. It is expected to lack later keys, so
-    /// it cannot prove a loss.
+    /// An earlier state of an archive, which the user chose with `--at`. It is expected to lack the keys that were written later, so missing keys do not prove that data was lost.
     PastRestorePoint,
 }
 
@@ -40,6 +41,7 @@ pub(super) enum ExportOrigin {
 #[derive(Default)]
 pub(super) struct ExportedKeyHashes {
     hashes: Vec<u64>,
+    /// True if any key has no lease.
     has_unleased: bool,
 }
 
@@ -122,18 +124,14 @@ fn check_old_lines<R: Read>(
 ) -> io::Result<OldFileDecision> {
     let (comparison, invalid_line_count) = OldExportComparison::read(old, new, prefix)?;
 
-    // Lines that cannot be parsed may be keys in another format, such as Consul's. Do not replace
-    // them by an export that has no permanent key.
+    // Lines that cannot be parsed may be keys in another format, such as Consul's. Keep such a file if the new export has no key without a lease, which suggests an emptied cluster or a wrong prefix.
     if invalid_line_count > 0 && !new.has_unleased {
         let which = if new.hashes.is_empty() { "" } else { " without a lease" };
         let reason = format!("the new export has no keys{which}; check the prefix and the cluster");
         return Ok(OldFileDecision::Keep(reason));
     }
 
-    // Locks and registrations change their names all the time, so a file of mostly leased keys
-    // raises a warning on every run. Suppress that warning if `FILE.previous` holds permanent keys
-    // that are mostly missing now. Otherwise the old file would replace the last copy of those
-    // keys.
+    // A warning moves the old file to `FILE.previous`. Keys with a lease, such as locks, change their names all the time, so a file of mostly such keys raises a warning on every run. Drop that warning if `FILE.previous` has keys without a lease that are mostly missing now, because moving the old file there would overwrite their last copy.
     let has_lost_unleased_keys = |file| {
         OldExportComparison::read(file, new, prefix)
             .is_ok_and(|(found, _)| found.unleased.is_most())
@@ -178,8 +176,7 @@ impl OldExportComparison {
 
     /// Returns a warning if the new export lacks over half of the old keys.
     fn loss_warning(&self) -> Option<String> {
-        // Check the keys without a lease separately, so that many locks that exist again cannot
-        // hide the loss of a few settings.
+        // Also check the keys without a lease on their own. After a loss of data, clients create their locks again, and many of those would otherwise outweigh a few lost settings.
         let (MissingKeys { missing, total: all }, which) = if self.all.is_most() {
             (self.all, "")
         } else if self.unleased.is_most() {
@@ -213,9 +210,7 @@ impl OldExportComparison {
         }
     }
 
-    /// Returns whether the cluster was rolled back to before the old file. For each sampled key,
-    /// the client's `Mirror` checks whether the cluster's history still agrees that the key existed
-    /// at the file's revision. Any other error counts as no rollback.
+    /// Returns whether the cluster was rolled back to before the old file was written. For each sampled key, the client's `Mirror` checks whether the cluster's history still agrees that the key existed at the file's revision. Errors that say nothing about the history, such as an outage, count as no rollback.
     fn detect_rollback(&self, connector: &ClientConnector) -> bool {
         let is_lost = async |client: &Client, key: &Bytes| {
             let mut mirror = client.mirror(key).after(self.max_revision, [key.clone()]);

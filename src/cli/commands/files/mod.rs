@@ -9,6 +9,8 @@
 //! Both commands use only etcd's API. A push is one transaction, and a pull writes the keys of one
 //! revision, so a program never sees half of a change. Keys with a lease belong to running
 //! programs, so both commands ignore them.
+//!
+//! `paths` maps keys to file paths, `plan` computes the writes of a push, and `record` stores what the last pull has read.
 
 mod paths;
 mod plan;

@@ -8,8 +8,7 @@ use mokv_client::{Client, Error, KeyValue, Keys, RangeRequest};
 
 /// The maximum length of a file name in Linux's file systems.
 const MAX_NAME_BYTES: usize = 255;
-/// The maximum length of a path relative to the directory. It leaves 1 KiB of `PATH_MAX` for the
-/// directory's own path.
+/// The maximum length of a path relative to the directory. Linux allows 4096 bytes for a whole path, so this leaves 1 KiB for the directory's own.
 const MAX_PATH_BYTES: usize = 3072;
 /// The maximum number of components in a path. It is limited because removing a tree takes one file
 /// descriptor for each level.
@@ -29,9 +28,7 @@ pub(super) struct DirPrefix(pub(super) String);
 impl DirPrefix {
     /// Parses a prefix, and appends a slash if it has none.
     ///
-    /// Rejects a prefix of only slashes and white space, or one that ends in two slashes. Those
-    /// result from an unset shell variable in `$APP` or `/$APP/`, and a prune would then delete
-    /// unrelated keys such as `/registry`.
+    /// Rejects a prefix of only slashes and white space, or one that ends in two slashes. Those result from an unset shell variable in `$APP` or `/$APP/`, and `mokv push --prune` would then delete unrelated keys such as `/registry`.
     pub(super) fn parse(text: &str) -> Result<DirPrefix, &'static str> {
         if text.chars().all(|character| character == '/' || character.is_whitespace()) {
             return Err("the prefix has no name; give one such as app/");
@@ -44,10 +41,12 @@ impl DirPrefix {
         Ok(DirPrefix(format!("{}/", text.trim_suffix('/'))))
     }
 
+    /// Returns the key of the file at the relative `path`.
     pub(super) fn key(&self, path: &[u8]) -> Bytes {
         [self.0.as_bytes(), path].concat().into()
     }
 
+    /// Returns the relative file path of `key`, or an empty path if the key is not below the prefix.
     pub(super) fn path(&self, key: &Bytes) -> Bytes {
         key.strip_prefix(self.0.as_bytes()).map_or_else(Bytes::new, |path| key.slice_ref(path))
     }

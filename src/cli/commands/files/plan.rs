@@ -1,5 +1,4 @@
-//! Computes the puts and deletes of `mokv push`, and detects a `--prune` that is probably an
-//! accident.
+//! Computes the puts and deletes of `mokv push`, which makes the keys below a prefix equal to the files of a directory. A *prune* (`--prune`) also deletes the keys that have no file. This module detects a prune that is probably an accident.
 //!
 //! An unset variable in the prefix, or a Git submodule that was not fetched, makes most files
 //! appear deleted. So by default a prune may not delete over half of the keys, or keys below an
@@ -16,6 +15,7 @@ use super::paths::{DirPrefix, FileMap, check_path, components, is_folder, parent
 use super::source::PushDirectory;
 use crate::cli::bulk::request_window::BatchedWrite;
 
+/// The word for a deleted key in the output of a push.
 pub(super) const DELETE: &str = "delete";
 
 /// The difference between the files and the keys.
@@ -50,10 +50,9 @@ pub(super) struct LeasedKeyError(pub(super) Bytes);
 /// The reason why a prune is rejected until the user passes a `--max-delete` that covers it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ExcessivePrune {
-    /// The prune deletes more keys than this value of `--max-delete`.
+    /// The prune deletes more keys than `--max-delete`, whose value this holds.
     AboveLimit(usize),
-    /// The prune deletes over half of this many keys, as happens after an unset variable in the
-    /// prefix.
+    /// The prune deletes over half of the keys, as happens after an unset variable in the prefix. Holds the total number of keys.
     MostOf(usize),
     /// The prune deletes a key below the empty folder with this path, as happens if a submodule was
     /// not fetched.
@@ -91,8 +90,7 @@ impl PushPlan {
             }
         }
 
-        // The remaining keys have no file. Never prune one that no push could have written: a key
-        // with a lease, an invalid path or a hidden name.
+        // The remaining keys have no file. Never delete one that no push could have written: a key with a lease, an invalid path or a hidden name.
         stored.retain(|path, pair| pair.lease == 0 && check_path(path).is_ok());
         for (path, pair) in stored {
             let key = pair.key.clone();
@@ -152,6 +150,7 @@ impl FileChange {
         }
     }
 
+    /// Returns a compare that holds if the key has not changed since the plan was made.
     pub(super) fn guard(&self) -> Compare {
         Compare::revision(&self.key).equals(self.revision)
     }

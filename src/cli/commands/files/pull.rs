@@ -1,17 +1,16 @@
 //! Writes the keys below a prefix as files, and then runs a command, typically to reload a program:
 //! `mokv pull`.
 //!
-//! The directory is a symbolic link, which each pull switches atomically to a complete new set of
-//! files. With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores.
-//! Each round writes the cache's latest state, so all changes that arrive during a slow command
-//! result in a single switch.
+//! The directory is a symbolic link, which each pull switches atomically to a complete new set of files. A *round* makes one such switch, and runs the command. With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores. Each round writes the cache's latest state, so all changes that arrive during a slow command result in a single switch.
 //!
-//! | if | the pull |
-//! |---|---|
-//! | it is killed, or its disk is full | leaves the link at the last complete set of files. With `--watch`, it retries until there is space |
-//! | it gets `kill -9` while its command runs | leaves that command running, possibly alongside the command of the next pull. A systemd unit ends both |
-//! | a key cannot become a file, as `app//x`, or `app/db` beside `app/db/host` | warns, writes the other files, and runs its command |
-//! | the cluster is unreachable, or the prefix is empty | keeps the files, and exits with 4 or 1. With `--watch` it waits, also at its start, and warns again if the cause changes |
+//! Each round also stores a *record* on disk: the cluster, the revision and the keys that it read. With it, a later pull detects a *rollback*, in which the cluster has "gone back" to an earlier or empty state and lacks most of these keys. The files are then left as they are.
+//!
+//! When something goes wrong:
+//!
+//! - If the pull is killed or its disk is full, the link stays at the last complete set of files. With `--watch`, the pull retries until there is space.
+//! - If the pull gets `kill -9` while its command runs, the command keeps running, possibly alongside the command of the next pull. Running the pull as a systemd unit avoids that.
+//! - If a key cannot become a file, such as `app//x`, or `app/db` beside `app/db/host`, the pull warns, writes the other files, and runs its command.
+//! - If the cluster is unreachable or the prefix is empty, the pull keeps the files, and exits with 4 or 1. With `--watch` it waits instead, also at its start, and warns again if the cause changes.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -37,8 +36,7 @@ use crate::cli::process::job::{self, ChildJob, ProcessGroupMode};
 use crate::cli::process::signals::SignalReceiver;
 use crate::cli::quoting::{display_name, quote, shell_word};
 
-/// The delay before a failed round is retried. It doubles for as long as the same files keep
-/// failing.
+/// The delay before `--watch` retries a failed attempt to write the files or to run the command. It doubles for as long as the same files keep failing.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// If the command runs for longer than this, the pull logs a warning and keeps waiting.
@@ -158,8 +156,7 @@ struct DirectoryPuller<'a> {
     args: &'a PullArgs,
     target: PullDirectory,
     signals: SignalReceiver,
-    /// The keys that the last round skipped, with the reasons. They are remembered so that each
-    /// gets only one warning.
+    /// The keys that could not become files the last time, with the reasons. They are remembered so that each gets only one warning.
     skipped: BTreeMap<Bytes, String>,
     /// The errors that were reported since the cluster last responded, at most one of each kind.
     /// The most recent is last.
@@ -184,7 +181,7 @@ impl<E: Into<CliError>> From<E> for PullFailure {
     }
 }
 
-/// The backoff schedule on which `--watch` retries a failed round.
+/// The backoff schedule on which `--watch` retries a failed round (writing the files and running the command).
 #[derive(Clone, Copy)]
 struct RetrySchedule {
     /// The time of the next retry, or `None` if the last round succeeded.
@@ -227,18 +224,20 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
     job::check_command(&args.command)?;
     args.client.run(|client| async move {
         let target = PullDirectory::open(&args.dir, args.mode)?;
-        let last = target.read_record().filter(|_| !args.force);
-        last.iter().try_for_each(|last| args.check_prefix(last))?;
+        let stored_record = target.read_record();
+        let last = if args.force { None } else { stored_record };
+        if let Some(last) = &last {
+        args.check_prefix(last)?;
+        }
 
         let signals = SignalReceiver::forwarded()?;
-        let (skipped, reported_errors) = Default::default();
         let puller = DirectoryPuller {
-            args,
-            target,
-            signals,
-            skipped,
-            reported_errors,
-            has_lost_output: false,
+        args,
+        target,
+        signals,
+        skipped: BTreeMap::new(),
+        reported_errors: Vec::new(),
+        has_lost_output: false,
         };
         let mirror = args.mirror(&client, last);
         let result = if args.watch {
@@ -293,8 +292,7 @@ impl DirectoryPuller<'_> {
         }
     }
 
-    /// Follows the keys for `--watch`, and starts a round whenever the files change or a retry is
-    /// due.
+    /// Follows the keys for `--watch`. Writes the files and runs the command whenever the files change or a retry is due.
     async fn run_watch(mut self, mut cache: Cache) -> Result<(), PullFailure> {
         self.wait_for_keys(&mut cache).await?;
         self.reported_errors.clear();
@@ -304,9 +302,7 @@ impl DirectoryPuller<'_> {
         let mut retry = RetrySchedule::NONE;
 
         loop {
-            // After a rollback or a change of cluster, start a round even if the files are the
-            // same. The round updates the stored record, which must refer to the cluster's current
-            // history.
+            // After a rollback or a change of cluster, forget the last files, so that `switch_and_run` is called even if they are the same. That call stores the cluster id and the revision on disk. If those stayed in the old history, the next pull would report a rollback again.
             let has_resumed =
                 cache.error().is_none() && self.reported_errors.iter().any(Error::is_gone_back);
             let origin = PullOrigin { cluster_id: cache.cluster_id(), revision: cache.revision() };
@@ -324,8 +320,7 @@ impl DirectoryPuller<'_> {
                 note!("following the cluster again");
             }
 
-            // Changes of locks and other leased keys also wake the cache. Compare the files, so
-            // that such a change does not cut the backoff short.
+            // Changes of locks and other leased keys also wake the cache. Compare the files, so that such a change does not retry a failed command before its backoff is over.
             let files = self.select_files(cache.pairs());
             if last_files.as_ref() != Some(&files) {
                 retry =
@@ -352,8 +347,7 @@ impl DirectoryPuller<'_> {
                 }
                 self.report_error(&error);
 
-                // An earlier pull may have switched the files without completing the command. That
-                // needs no cluster, so run it now.
+                // An earlier pull may have switched the files without completing the command. The command needs no cluster, so run it now.
                 if retry.at.is_none() || retry.is_due() {
                     retry = retry.after_round(self.run_command().await)?;
                 }
@@ -494,8 +488,7 @@ impl DirectoryPuller<'_> {
         )
     }
 
-    /// Warns about an error of the cluster, unless it was already reported. A rollback is also
-    /// stored in the directory's record.
+    /// Warns about an error of the cluster, unless it was already reported. If the cluster was rolled back, also stores that fact on disk for later pulls.
     fn report_error(&mut self, error: &Error) {
         if !record_error_if_new(&mut self.reported_errors, error) {
             return;

@@ -7,6 +7,8 @@
 //!        └── another client has written between the read and the transaction ────┘
 //! ```
 //!
+//! An *attempt* is one pass through this loop. The *plan* is the list of puts and deletes that an attempt needs, and *guards* are the compares of its transaction. A *probe* is a transaction that is built to fail its compare, and only tests whether the servers accept its size. A *prune* (`--prune`) also deletes the keys that have no file.
+//!
 //! The transaction compares the revision of every key that it changes. So it never overwrites a key
 //! that has just been given a lease, and a delayed attempt fails if its retry was already applied.
 //!
@@ -97,7 +99,7 @@ pub(crate) struct PushArgs {
     client: ClientArgs,
 }
 
-/// The purpose of sending a transaction.
+/// Whether a transaction is meant to write, or only to test that the servers accept its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PushTxnMode {
     Write,
@@ -109,7 +111,7 @@ enum PushTxnMode {
 /// The result of sending changes in one transaction.
 #[derive(PartialEq, Eq)]
 enum PushTxnOutcome {
-    /// The transaction was applied or, in a dry run or a probe, is within the servers' limits.
+    /// The transaction was applied. If it was only meant to test the size, as in a dry run, it is within the servers' limits.
     Accepted,
     /// A compare failed or the outcome is unknown, so the push must read the keys and plan again.
     Outdated,
@@ -147,17 +149,16 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
     }
 
     args.client.run(|client| async move {
-        let (applied_changes, unconfirmed_changes, written_range) = Default::default();
         let mut pusher = DirectoryPusher {
-            args,
-            source,
-            client,
-            applied_changes,
-            unconfirmed_changes,
-            unconfirmed_error: RefCell::default(),
-            unconfirmed_base: None,
-            written_range,
-            is_quota_full: false,
+        args,
+        source,
+        client,
+        applied_changes: RefCell::default(),
+        unconfirmed_changes: RefCell::default(),
+        unconfirmed_error: RefCell::default(),
+        unconfirmed_base: None,
+        written_range: Cell::default(),
+        is_quota_full: false,
         };
 
         let Err(error) = pusher.push_until_equal().await else {
@@ -220,14 +221,14 @@ impl DirectoryPusher<'_> {
                 }
             }
 
-            // If a change with an unknown outcome is missing from the new plan, it was applied.
+            // An earlier attempt may have sent changes without getting a response. If the keys just read no longer need such a change, it was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
             let applied = self
                 .unconfirmed_changes
                 .get_mut()
                 .extract_if(.., |change| !needed.contains(&change.key));
             let applied = Vec::from_iter(applied);
-            if let Some(base) = self.unconfirmed_base.filter(|_| !applied.is_empty()) {
+            if let Some(base) = self.unconfirmed_base && !applied.is_empty() {
                 self.record_applied(&applied);
                 self.record_revisions(base, revision);
             }
@@ -310,12 +311,9 @@ impl DirectoryPusher<'_> {
         guards
     }
 
-    /// Returns whether the keys equalled the files at the revision of the push's transaction.
-    /// `read_revision` is the revision on which its plan was based; if no other write came in
-    /// between, no check is needed.
+    /// Returns whether the keys equalled the files at the revision of the push's transaction. The changes were computed from the keys at `read_revision`; if no other write came in between, no check is needed.
     ///
-    /// Later writes are ignored on purpose. Otherwise two concurrent pushes could overwrite each
-    /// other forever.
+    /// Writes after the transaction are ignored on purpose. Otherwise two concurrent pushes could overwrite each other forever.
     async fn matches_files_after_write(&self, read_revision: u64) -> Result<bool, CliError> {
         let written = self.written_range.get().and_then(|written| written.until);
         let Some(written) = written.filter(|written| *written > read_revision + 1) else {
@@ -387,7 +385,7 @@ impl DirectoryPusher<'_> {
     /// did not pass `--split`, or if one file alone is too large. Returns true if all changes were
     /// applied, and false if the push must plan again.
     async fn write_split(&mut self, changes: &[FileChange]) -> Result<bool, CliError> {
-        // Probe the largest change first. If it does not fit alone, splitting cannot help.
+        // Test the size of the largest change first, without writing it. If it does not fit into a transaction alone, splitting cannot help.
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
         if let PushTxnOutcome::TooLarge =
@@ -426,8 +424,7 @@ impl DirectoryPusher<'_> {
         Ok(true)
     }
 
-    /// Writes `changes` in several concurrent transactions. Starts no further one after a
-    /// transaction is outdated, and returns once all have completed.
+    /// Writes `changes` in several concurrent transactions. Starts no further one after a compare has failed or a response was lost, and returns once all have completed.
     async fn write_in_batches(&self, changes: Vec<FileChange>) -> Result<PushTxnOutcome, CliError> {
         let is_outdated = Cell::new(false);
         let changes = changes.into_iter().take_while(|_| !is_outdated.get());
@@ -475,9 +472,7 @@ impl DirectoryPusher<'_> {
         }
     }
 
-    /// Sends `changes` in the first transaction layout that is within the servers' limits. It tries
-    /// a flat and a nested layout with `guards`, if there are any, and then both again with only
-    /// the compares of the changed keys.
+    /// Sends `changes` in one transaction, and tries smaller forms of it until the servers' limits allow one. The forms are a flat transaction, and one that spreads its operations over inner transactions. Both are tried with the compares in `guards`, if there are any, and then with only the compares of the changed keys.
     async fn send(
         &self,
         changes: &[FileChange],
@@ -511,7 +506,7 @@ impl DirectoryPusher<'_> {
                 Err(error) if self.args.dry_run && error.is_permission_denied() => {
                     Ok(PushTxnOutcome::Accepted)
                 }
-                // A probe writes nothing, so a lost response is only an outage.
+                // This transaction only tests the size and cannot write, so its outcome is not in doubt. Report the lost response as an outage.
                 Err(Error::OutcomeUnknown { message }) if mode == PushTxnMode::Probe => {
                     Err(Error::Unavailable { message, is_tls_failure: false })
                 }

@@ -35,7 +35,7 @@ pub(super) struct PullOrigin {
     pub(super) revision: u64,
 }
 
-/// The stored record of the last pull: the keys that it wrote as files, and where it read them.
+/// What the last pull has stored about itself: the keys that it wrote as files, and where it read them.
 #[derive(Debug)]
 pub(super) struct PullRecord {
     pub(super) origin: PullOrigin,
@@ -54,7 +54,7 @@ impl PullRecord {
         Some(record)
     }
 
-    /// Replaces the record, and clears the rollback marker.
+    /// Stores the origin, the prefix and the file paths of a pull in `state_dir`, and removes the file that marks the cluster as rolled back.
     pub(super) fn write(
         state_dir: &Path,
         origin: PullOrigin,

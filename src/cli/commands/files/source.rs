@@ -24,8 +24,7 @@ const MAX_TOTAL_BYTES: usize = 2 << 30;
 #[derive(Default)]
 pub(super) struct PushDirectory {
     pub(super) files: FileMap,
-    /// The paths of the folders that contain no file at any depth, such as a Git submodule that was
-    /// not fetched. A prune below them is probably an accident.
+    /// The paths of the folders that contain no file at any depth, such as a Git submodule that was not fetched. Deleting the keys below them with `--prune` is probably an accident.
     ///
     /// A folder with a hidden file such as `.gitkeep` is empty on purpose, and is not listed.
     /// `.git` does not count as such a file, because it exists before the checkout.
@@ -101,6 +100,7 @@ impl DirectoryWalk<'_> {
         Ok(())
     }
 
+    /// Adds a file, or a folder with its contents, after checking its path and following any link. `path` is relative to the pushed directory.
     fn add_entry(&mut self, path: &Path, mut real_path: PathBuf) -> Result<(), CliError> {
         let display_path = self.dir.join(path);
         let relative = path.as_os_str().as_encoded_bytes();

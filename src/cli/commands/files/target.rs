@@ -1,5 +1,4 @@
-//! Updates the directory of `mokv pull` atomically. That directory is a symbolic link to a
-//! generation: a numbered folder with one complete set of files.
+//! Updates the directory of `mokv pull` atomically. That directory is a symbolic link to a *generation*: a numbered folder with one complete set of files. The *record* is the three files `last`, `cluster` and `gone-back`, with which a later pull detects that the cluster has lost data.
 //!
 //! ```text
 //!   conf -> .conf.mokv/8
@@ -55,13 +54,12 @@ const TRASH_DIR: &str = "old";
 pub(super) struct PullDirectory {
     /// The path that the user passed, which becomes the link to the current generation.
     link: PathBuf,
-    /// The hidden sibling directory that holds the generations.
+    /// The hidden sibling directory that holds the generations (the numbered sets of files).
     state_dir: PathBuf,
     /// The open state directory. The lock is held for as long as this file is open.
     state_dir_handle: File,
     file_mode: u32,
-    /// The number of the generation before the current one. The cleanup keeps it for programs that
-    /// are still reading it.
+    /// The number of the generation (the folder of files) that the link pointed to before. The cleanup keeps it for programs that are still reading it.
     previous_generation: u64,
     /// The leftovers that the last cleanup could not remove. They are remembered so that each gets
     /// only one warning.
@@ -103,9 +101,7 @@ impl PullDirectory {
         })
     }
 
-    /// Writes `files` as a new generation, and switches the link to it. Returns false, and changes
-    /// nothing, if the current generation already has these files. The caller should call
-    /// [`PullDirectory::clean`] afterwards.
+    /// Writes `files` into a new numbered folder (a generation), and switches the link to it. Returns false, and changes nothing, if the current generation already has these files. The caller should call [`PullDirectory::clean`] afterwards.
     pub(super) fn update(&mut self, files: &FileMap) -> Result<bool, CliError> {
         // A deployment may empty the parent directory while `--watch` runs. Create the state
         // directory again, with the group that it had.
@@ -141,40 +137,37 @@ impl PullDirectory {
 
         // After a failure, remove the incomplete generation to free its space.
         switched.inspect_err(|_| self.clean())?;
-        if let Some(group) = group.filter(|_| self.file_mode & 0o070 != 0) {
+        let group_has_access = self.file_mode & 0o070 != 0;
+        if group_has_access && let Some(group) = group {
             self.warn_if_wrong_group(group, files);
         }
         Ok(true)
     }
 
-    /// Returns the path of the marker file to create once the user's command has succeeded. Returns
-    /// `None` if the command need not run, because the marker exists or there is no generation yet.
+    /// Returns the path of the marker file to create once the user's command has succeeded for the current files. Returns `None` if the command need not run, because the marker exists or no files have been written yet.
     pub(super) fn missing_done_marker(&self) -> Result<Option<PathBuf>, CliError> {
         let current = current_generation(&self.link, &self.state_dir)?;
         let marker = self.done_marker_path(current);
         Ok((self.generation_path(current).exists() && !marker.exists()).then_some(marker))
     }
 
-    /// Returns the record of the last pull, or `None` if the files of that pull no longer exist.
+    /// Returns the cluster, the revision and the keys that the last pull stored, or `None` if the files of that pull no longer exist.
     pub(super) fn read_record(&self) -> Option<PullRecord> {
         let has_files = self.link.is_symlink() && self.link.exists();
-        has_files.then(|| PullRecord::read(&self.state_dir))?
+        if has_files { PullRecord::read(&self.state_dir) } else { None }
     }
 
-    /// Records the cluster, the revision and the keys from which the current generation was
-    /// written.
+    /// Stores the cluster, the revision and the keys from which the current files were written.
     pub(super) fn write_record(&self, origin: PullOrigin, prefix: &DirPrefix, files: &FileMap) {
         self.warn_if_record_failed(PullRecord::write(&self.state_dir, origin, prefix, files));
     }
 
-    /// Records that the cluster was rolled back and has lost the keys of the current generation.
-    /// The next [`PullDirectory::write_record`] clears the marker.
+    /// Stores that the cluster was rolled back and has lost the keys of the current files. The next [`PullDirectory::write_record`] clears the marker.
     pub(super) fn mark_rolled_back(&self) {
         self.warn_if_record_failed(PullRecord::write_rolled_back(&self.state_dir));
     }
 
-    /// Warns if the record could not be written. That does not fail the pull, because the files
-    /// themselves are correct.
+    /// Warns if the facts about this pull could not be stored for the next one. That does not fail the pull, because the pulled files themselves are correct.
     fn warn_if_record_failed(&self, written: io::Result<()>) {
         if let Err(error) = written {
             let problem = with_path(&self.state_dir, error);
@@ -202,15 +195,12 @@ impl PullDirectory {
         number
     }
 
-    /// Returns the group that the next generation must have: that of the empty directory which the
-    /// operator prepared, or one that the operator has assigned to the current generation. Without
-    /// it, a service in that group could not read the new files.
+    /// Returns the Unix group that the next set of files must have: that of the empty directory which the operator prepared, or one that the operator has assigned to the current files. Without it, a service in that group could not read the new files.
     fn wanted_group(&self) -> Option<u32> {
         let link = self.link.symlink_metadata().ok()?;
         let group = self.link.metadata().ok()?.gid();
 
-        // A generation and its link are both created in the state directory, so they start with the
-        // same group. If the groups differ now, the operator has changed the generation's.
+        // The link and the folder that it points to were both created in the state directory, so they started with the same group. If the groups differ now, the operator has changed the folder's.
         (link.is_dir() || link.gid() != group).then_some(group)
     }
 
@@ -320,8 +310,7 @@ impl PullDirectory {
     /// generation, its marker, the previous generation and the record. A failure causes only a
     /// warning, because a leftover takes space but no program reads it.
     pub(super) fn clean(&mut self) {
-        // Both errors can be ignored here: the next update reports a link that no pull has made,
-        // and creates a missing state directory.
+        // It is safe to return silently on these two errors. If the link is not one that a pull has made, the next `update` reports that. If the state directory is missing, there is nothing to remove, and `update` creates it.
         let Ok(current) = current_generation(&self.link, &self.state_dir) else { return };
         let Ok(entries) = fs::read_dir(&self.state_dir) else { return };
 
@@ -356,9 +345,7 @@ impl PullDirectory {
     fn remove(&self, name: &str) -> Result<(), (PathBuf, io::Error)> {
         let mut path = self.state_dir.join(name);
         let removed = if path.is_dir() {
-            // Rename the folder first, so that a slow reader gets an error instead of a generation
-            // with some files missing. overlayfs cannot rename a folder of its image, so such a
-            // folder is removed in place.
+            // Rename the folder first, so that a slow reader gets an error instead of a folder with some files missing. The rename fails on overlayfs if the folder is part of the container's image; the folder is then removed in place.
             let trash = self.state_dir.join(TRASH_DIR);
             if fs::rename(&path, &trash).is_ok() {
                 path = trash;
@@ -412,7 +399,7 @@ fn lock_state_dir(link: &Path, state_dir: &Path, file_mode: u32) -> Result<File,
     }
 }
 
-/// Returns whether `path` lies inside a generation of any pull, after resolving links.
+/// Returns whether `path` lies inside a folder of files that any pull has written (`.NAME.mokv/NUMBER`), after resolving links.
 fn is_within_generation(path: &Path) -> bool {
     let is_generation = |folder: &Path| {
         let is_number = folder.file_name()?.to_str()?.parse::<u64>().is_ok();

@@ -1,5 +1,4 @@
-//! Finds the members and alarms of an etcd cluster that block a migration in place, for
-//! `mokv migrate check`.
+//! Finds the members and alarms of an etcd cluster that block a migration in place, for `mokv migrate check`. In such a migration, etcd is *frozen* by a special alarm that stops all writes, and mökv then starts on its data directories.
 //!
 //! mökv imports the members from etcd's database, which in an older etcd can differ from the member
 //! list that it reports. For example, 3.5.1 to 3.5.19 do not store the promotion of a learner.
@@ -55,7 +54,7 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
         .iter()
         .map(|member| member_entry(member.id, &member.peer_urls, member.is_learner));
     let differing = &BTreeSet::from_iter(listed) ^ &BTreeSet::from_iter(stored);
-    blockers.extend(BTreeSet::from_iter(differing.iter().map(|entry| entry.0)).iter().map(|id| {
+    blockers.extend(BTreeSet::from_iter(differing.iter().map(|(id, ..)| *id)).iter().map(|id| {
         format!(
             "etcd's database and its member list disagree on member {id:x}; if that lasts, upgrade \
              an older etcd to the newest 3.5, one member at a time, which repairs its database, or \
@@ -79,8 +78,7 @@ pub(super) fn v2_keys_warning((status, body): (u16, String)) -> Option<String> {
     ))
 }
 
-/// Returns a message with a remedy for an alarm, or `None` for the alarm that `mokv migrate freeze`
-/// raises.
+/// Returns a message with a remedy for an alarm, given as its member id and its `AlarmType`. Returns `None` for the alarm that `mokv migrate freeze` raises.
 pub(super) fn describe_other_alarm(
     (member, kind): (u64, i32),
     client: &ClientArgs,

@@ -1,8 +1,6 @@
 //! Finds the members of an etcd cluster for `mokv migrate`, and connects to each of them.
 //!
-//! It probes the endpoints that the user passed first, and then the client URLs of the members that
-//! those did not reach. An address may lead to any server, for example through a load balancer, so
-//! a response is attributed to a member only if it carries that member's id and the cluster's id.
+//! To *probe* an address is to ask it whether it runs etcd or mökv, and which member it is. This module probes the endpoints that the user passed first, and then the client URLs of the members that those did not reach. An address may lead to any server, for example through a load balancer, so a response is attributed to a member only if it carries that member's id and the cluster's id.
 
 use futures_util::future::join_all;
 use mokv_client::etcdserverpb::{self as pb, MemberListResponse, ResponseHeader};
@@ -101,12 +99,12 @@ impl EtcdCluster {
             }
         }
 
-        if let Some(error) = failure.filter(|_| probes.is_empty()) {
+        if probes.is_empty() && let Some(error) = failure {
             return Err(error.into());
         }
 
         let list = current_list(&probes)?;
-        let id = header_ids(list.header).0;
+        let (id, _) = header_ids(list.header);
 
         let locate = async |listed: &pb::Member| {
             let known = probes.iter().find_map(|(endpoint, probe)| {
@@ -197,9 +195,7 @@ pub(super) fn label(member: &pb::Member) -> String {
     }
 }
 
-/// Picks the member list from the probes, preferring that of a member with a quorum. Fails if no
-/// endpoint runs etcd, or if the endpoints belong to different clusters. `probes` must not be
-/// empty.
+/// Picks one member list from the responses of the endpoints, preferring that of a member with a quorum. Fails if no endpoint runs etcd, or if the endpoints belong to different clusters. `probes` must not be empty.
 fn current_list(probes: &[(String, EndpointProbe)]) -> Result<&MemberListResponse, CliError> {
     let lists = probes.iter().filter_map(|(endpoint, probe)| match probe {
         EndpointProbe::Etcd { list, state } => {
@@ -208,6 +204,7 @@ fn current_list(probes: &[(String, EndpointProbe)]) -> Result<&MemberListRespons
         EndpointProbe::Mokv { .. } => None,
     });
     let Some((endpoint, list, _)) = lists.clone().max_by_key(|(.., is_current)| *is_current) else {
+        // Every endpoint runs mökv, so name the first.
         return Err(failed!(
             "{} already runs mokv; give a member that runs etcd in --endpoints, or see `mokv status`",
             probes[0].0
@@ -215,7 +212,9 @@ fn current_list(probes: &[(String, EndpointProbe)]) -> Result<&MemberListRespons
     };
     let is_foreign = |(_, probe): &&(String, EndpointProbe)| match probe {
         EndpointProbe::Etcd { list: other, .. } => {
-            header_ids(other.header).0 != header_ids(list.header).0
+            let (other_cluster_id, _) = header_ids(other.header);
+            let (cluster_id, _) = header_ids(list.header);
+            other_cluster_id != cluster_id
         }
         EndpointProbe::Mokv { name } => list.members.iter().all(|member| member.name != *name),
     };
@@ -245,7 +244,8 @@ async fn probe_client_urls(
             Err(error) => (url.clone(), error_text(&error)),
         };
     }
-    (last.0, EtcdMemberState::Unavailable(last.1))
+    let (last_url, problem) = last;
+    (last_url, EtcdMemberState::Unavailable(problem))
 }
 
 /// Waits until the member has applied all committed entries, by making a linearizable read.
@@ -253,8 +253,7 @@ async fn catch_up(client: &Client) -> Result<Option<ResponseHeader>, Error> {
     Ok(client.range(RangeRequest::new("\0").count_only()).await?.header)
 }
 
-/// Makes one member commit its pending writes to its database file, and returns the revision that
-/// the file then has at least.
+/// Makes one member commit its pending writes to its database file, and returns the revision that the file then has at least. `expected_ids` are the ids of the cluster and of the member.
 ///
 /// etcd commits its database only periodically, and before it sends a snapshot, so this requests a
 /// snapshot and reads only its first chunk. `Hash` would also commit, but it then reads the whole
@@ -274,8 +273,7 @@ fn header_ids(header: Option<ResponseHeader>) -> (u64, u64) {
     header.map_or((0, 0), |present_header| (present_header.cluster_id, present_header.member_id))
 }
 
-/// Returns the text of an error, without the client's usual claim that nothing was changed. That
-/// claim would be false once the alarm is raised.
+/// Returns the text of an error, without the client's usual remark that nothing was changed. That remark would be false once `mokv migrate freeze` has raised its alarm.
 pub(super) fn error_text(error: &CliError) -> String {
     let text = match error {
         CliError::Client(

@@ -6,9 +6,7 @@
 //!   thaw     find the members ────────────────────► disarm the alarm ─► flush each database
 //! ```
 //!
-//! A freeze is a `CORRUPT` alarm for a reserved member id, which makes etcd reject all writes. That
-//! alarm is the only state of a migration, so each command can safely be repeated. A mökv server
-//! imports an etcd database that has the alarm (`backup/etcd/frozen.rs`).
+//! In a migration in place, mökv starts on the data directories of etcd's members. A *freeze* is a `CORRUPT` alarm for a reserved member id, which makes etcd reject all writes. To *flush* is to make a member write its committed entries to its database file. The alarm is the only state of a migration, so each command can safely be repeated. A mökv server imports an etcd database that has the alarm (`backup/etcd/frozen.rs`).
 
 mod blockers;
 mod members;
@@ -101,12 +99,12 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
 /// Downloads and scans a snapshot, and fails if anything blocks the migration.
 async fn check(cluster: &EtcdCluster, args: &ClientArgs) -> Result<MigrationReport, CliError> {
     let file = download(&cluster.quorum_client()?).await?;
-    cluster
-        .members
-        .iter()
-        .filter_map(EtcdClusterMember::problem)
-        .for_each(|text| warning!("{text}"));
-    v2_warning(cluster, args).await.into_iter().for_each(|text| warning!("{text}"));
+    for problem in cluster.members.iter().filter_map(EtcdClusterMember::problem) {
+    warning!("{problem}");
+    }
+    if let Some(text) = v2_warning(cluster, args).await {
+    warning!("{text}");
+    }
 
     // Scan on a blocking thread, so that the runtime can keep responding to the connections'
     // keepalive pings.
@@ -173,6 +171,7 @@ async fn download(client: &Client) -> Result<File, CliError> {
     Ok(out.file)
 }
 
+/// Checks the cluster, asks for confirmation on a terminal, and stops all writes to etcd.
 async fn freeze(
     cluster: &mut EtcdCluster,
     args: &ClientArgs,
@@ -187,6 +186,7 @@ async fn freeze(
     Ok(MigrationReport { frozen: true, revision, ..checked })
 }
 
+/// Lets etcd accept writes again. Fails if a member already runs mökv.
 async fn thaw(cluster: &mut EtcdCluster, args: &ClientArgs) -> Result<MigrationReport, CliError> {
     if let Some(migrated) = cluster.migrated_member().and_then(EtcdClusterMember::problem) {
         return Err(failed!(
@@ -194,11 +194,9 @@ async fn thaw(cluster: &mut EtcdCluster, args: &ClientArgs) -> Result<MigrationR
              docs/migrate.md"
         ));
     }
-    cluster
-        .members
-        .iter()
-        .filter_map(EtcdClusterMember::problem)
-        .for_each(|text| warning!("{text}"));
+    for problem in cluster.members.iter().filter_map(EtcdClusterMember::problem) {
+    warning!("{problem}");
+    }
     Ok(MigrationReport {
         frozen: false,
         revision: set_frozen(cluster, args, false).await?,
@@ -237,7 +235,7 @@ async fn set_frozen(
         changed => changed?,
     };
 
-    // Flush the databases, and warn about the members that have failed since the earlier warnings.
+    // Make each member write the alarm to its database file. The caller has already warned about the members that were failing before, so warn only about new ones.
     let earlier_problems =
         Vec::from_iter(cluster.members.iter().filter_map(EtcdClusterMember::problem));
     let revision = cluster.flush().await;

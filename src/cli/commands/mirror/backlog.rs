@@ -1,5 +1,4 @@
-//! Queues the source's changes that `mokv mirror` has not yet written to the target, and merges
-//! them into transactions. Does no I/O.
+//! Queues the changes that `mokv mirror` has read from the *source* cluster and not yet written to the *target* cluster, and merges them into transactions. Does no I/O.
 //!
 //! A transaction covers whole consecutive revisions, and has only the last change of each key. So
 //! the target only ever shows states that the source has had. The exception is a revision that does
@@ -29,8 +28,7 @@ pub(super) struct MirrorBacklog {
     /// The maximum number of changes in a transaction. It shrinks if the target has lower limits
     /// than the defaults.
     max_keys: usize,
-    /// The last revision that the target rejected as too large even on its own. Only this revision
-    /// is split to obey `max_keys`; any other is first tried whole.
+    /// The last revision that the target cluster rejected as too large even on its own. Only this revision is split to obey `max_keys`; any other is first tried whole, so that it stays atomic.
     oversized_revision: u64,
 }
 
@@ -68,14 +66,16 @@ impl MirrorBacklog {
     /// Appends `changes`, which are pairs of a revision and a change. They must consist of whole
     /// revisions.
     pub(super) fn push(&mut self, changes: &[(u64, MirroredChange)], now_ms: u64) {
-        for events in changes.chunk_by(|a, b| a.0 == b.0) {
+        for events in changes.chunk_by(|(revision, _), (next_revision, _)| revision == next_revision) {
+        let (revision, _) = events[0];
+
             // A revision can put a key and then delete it. Merge first, so that the put never
             // becomes visible even if the revision is split later.
             for change in last_change_per_key(events.iter().map(|(_, change)| change.clone())) {
                 self.bytes += estimated_bytes(&change);
                 self.queue.push_back(QueuedChange {
                     change,
-                    revision: events[0].0,
+                    revision,
                     arrived_ms: now_ms,
                 });
             }
@@ -109,8 +109,7 @@ impl MirrorBacklog {
             );
         let fitting_count = 1 + following.count();
 
-        // If the limit falls inside a revision, stop before that revision. Split it only if it is
-        // the first.
+        // If the limit falls inside a revision, stop before that revision, so that it stays atomic. Split it only if it is the first, because the transaction would otherwise be empty.
         let cut_revision = self.queue.get(fitting_count).map(|queued| queued.revision);
         let whole_count = self
             .queue

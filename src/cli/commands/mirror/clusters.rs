@@ -1,5 +1,6 @@
-//! Implements the calls of `mokv mirror` against real source and target clusters, and rewrites the
-//! key prefix between them.
+//! Implements the calls of `mokv mirror` against real clusters, and rewrites the key prefix between them. The mirror copies keys from the *source* cluster to the *target* cluster.
+//!
+//! A *listing* reads all keys of the source at one revision. The mirror needs a new one whenever it cannot read the next changes from the source's history. A *probe* is a minimal read, made only to learn a cluster's id and revision.
 
 use std::time::{Duration, Instant};
 
@@ -21,10 +22,9 @@ use crate::cli::exit::{failed, note, warning};
 /// If a watch delivers no event for this long, its progress revision is passed on as an empty
 /// update.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// When the mirror lists the source again, at least one in this many of the copied keys must still
-/// exist, rounded down. Otherwise the mirror fails instead of deleting them. An etcd that has lost
-/// its data keeps its cluster id, and once it has passed and compacted the mirror's revision, the
-/// missing keys are the only sign of the loss.
+/// When the mirror lists the source again, the source must still have at least `copied / MIN_KEPT_DIVISOR` of the keys that were copied. Otherwise the mirror fails instead of deleting the others in the target.
+///
+/// This detects an etcd that has lost its data. Such an etcd keeps its cluster id. Once it has passed and compacted the mirror's revision, the missing keys are the only sign of the loss.
 const MIN_KEPT_DIVISOR: usize = 16;
 
 pub(super) struct MirrorClusterPair {
@@ -42,14 +42,17 @@ pub(super) struct MirrorCluster {
     pub(super) id: u64,
 }
 
-/// Replaces the first prefix by the second at the start of a key.
+/// Replaces the prefix `from` by `to` at the start of a key.
 #[derive(Clone)]
-struct PrefixRewrite(Bytes, Bytes);
+struct PrefixRewrite {
+from: Bytes,
+to: Bytes,
+}
 
 impl PrefixRewrite {
-    fn rewrite_key(&self, rewrite_key: Bytes) -> Bytes {
-        let PrefixRewrite(from, to) = self;
-        if from == to { rewrite_key } else { [to, &rewrite_key[from.len()..]].concat().into() }
+fn rewrite_key(&self, key: Bytes) -> Bytes {
+let PrefixRewrite { from, to } = self;
+if from == to { key } else { [to, &key[from.len()..]].concat().into() }
     }
 
     fn to_put(&self, KeyValue { key, value, lease, .. }: KeyValue) -> MirroredChange {
@@ -136,7 +139,7 @@ impl MirrorClusterPair {
     }
 
     fn prefix_rewrite(&self) -> PrefixRewrite {
-        PrefixRewrite(self.source.prefix.clone(), self.target.prefix.clone())
+        PrefixRewrite { from: self.source.prefix.clone(), to: self.target.prefix.clone() }
     }
 
     fn changes_after(&self, revision: u64) -> WatchCreateRequest {
@@ -190,10 +193,8 @@ impl MirrorEnvironment for MirrorClusterPair {
             let counted = client.range(count).await.map_err(MirrorError::Source)?;
             (counted.revision(), counted.count.cast_unsigned())
         } else {
-            // Check that the source has not lost its data, by looking for the keys that were
-            // already copied. Include keys with a lease: a service registry has no others, and its
-            // subscribers depend on them.
-            let to_source = PrefixRewrite(self.target.prefix.clone(), prefix.clone());
+            // Check that the source has not lost its data, by looking for the keys that were already copied. Count keys with a lease too, although they come and go. A service registry has no other keys, and deleting all of them in the target would break its subscribers.
+            let to_source = PrefixRewrite { from: self.target.prefix.clone(), to: prefix.clone() };
             let copied_keys =
                 Vec::from_iter(copied_keys.into_iter().map(|key| to_source.rewrite_key(key)));
             let listed = client
@@ -299,9 +300,7 @@ impl MirrorEnvironment for MirrorClusterPair {
     async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, MirrorError> {
         let grant = async || self.target.client.grant_with_id(id, ttl).await.map(|lease| lease.ttl);
         match grant().await {
-            // The grant is invalid if the lease already exists, so renew it instead. If the renewal
-            // finds no lease, it has just expired or the request is really invalid; a second grant
-            // settles which.
+            // The server rejects the grant as invalid if the lease already exists, so renew it instead. If the renewal finds no lease, either the lease has just expired or the request is invalid for another reason. A second grant succeeds in the first case, and returns the error in the second.
             Err(Error::Invalid { .. }) => match self.renew(id).await? {
                 Some(ttl) => Ok(ttl),
                 None => grant().await.map_err(MirrorError::Target),

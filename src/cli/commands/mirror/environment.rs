@@ -1,6 +1,8 @@
 //! Defines the interface through which `mokv mirror` reaches its two clusters, the clock and the
 //! operator, and the errors of those calls. `clusters` implements it over the network, and the
 //! tests implement it with a model.
+//!
+//! The mirror copies keys from the *source* cluster to the *target* cluster. A *listing* is a read of all keys with the prefix, page by page, at one revision.
 
 use std::time::Duration;
 
@@ -37,8 +39,7 @@ pub(super) enum MirrorError {
     /// The mirror must list the source again: the revision that it was reading was compacted or
     /// rolled back, or keys have expired in the target.
     NeedsRelist,
-    /// The source's history cannot be read. An old etcd reports where a history ends only to a user
-    /// who may read all keys.
+    /// The source's history cannot be read, because the user lacks the permission. An old etcd reports where its history ends only to a user who may read all keys.
     NoHistory,
     Source(Error),
     Target(Error),
@@ -64,6 +65,7 @@ pub(super) trait MirrorEnvironment {
     /// ended there.
     async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, MirrorError>;
 
+    /// Lists the current keys with the prefix in the target.
     fn list_target(&self) -> MirrorStream<Vec<KeyValue>>;
     /// Reads one key from the target.
     async fn get(&self, request: RangeRequest) -> Result<Option<KeyValue>, MirrorError>;

@@ -8,10 +8,9 @@
 //!                       the source has compacted its changes, or a lease has expired in the target
 //! ```
 //!
-//! The list stage writes only the keys that differ from the ledger, the mirror's record of what it
-//! has written, and sends many batches concurrently. It makes its deletes last, so that a service
-//! which has registered under a new key is never missing from the target. The other stages have one
-//! transaction in flight at a time.
+//! The mirror copies keys from the *source* cluster to the *target* cluster. The *ledger* is its in-memory record of the keys that it has written. The *initial scan*, which runs before this module, fills the ledger with the keys that the target already has. The *backlog* queues the changes that were read and not yet written.
+//!
+//! The list stage writes only the keys that differ from the ledger, and sends many batches concurrently. It makes its deletes last, so that a service which has registered under a new key is never missing from the target. The other stages have one transaction in flight at a time.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -28,7 +27,7 @@ use super::ledger::MirroredChange;
 use super::writer::TargetWriter;
 use crate::cli::bulk::request_window::{BatchError, batches, write_all, write_batches};
 
-/// The mirror counts as caught up once a round of catching up takes at most this long.
+/// The mirror repeatedly writes all changes up to the source's current revision. Once one such round takes at most this long, it counts as caught up, and starts a watch.
 const CAUGHT_UP_MS: u64 = 1_000;
 /// How often the mirror checks whether it must leave a watch, because it is stopping or leases have
 /// expired.
@@ -37,6 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// history immediately.
 const RELIST_PAUSE: Duration = Duration::from_millis(100);
 
+/// What the mirror is doing, for its status line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MirrorStage {
     Listing { listed_count: u64, key_count: u64 },
@@ -44,7 +44,7 @@ pub(super) enum MirrorStage {
     Following,
 }
 
-/// Reads the source, and passes its changes to the writer.
+/// Reads the source cluster, and passes its changes to `writer`, which writes them to the target.
 pub(super) struct MirrorFollower<'a, S> {
     pub(super) writer: TargetWriter<'a, S>,
     pub(super) backlog: RefCell<MirrorBacklog>,
@@ -188,6 +188,7 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         mut feed: MirrorStream<SourceUpdate>,
         should_stop: impl Fn() -> bool,
     ) -> Result<(), MirrorError> {
+        // `None` while the feed is open, and then the result with which it ended.
         let mut feed_result = None;
         loop {
             let next_txn = self.backlog.borrow().next_txn();

@@ -1,10 +1,6 @@
-//! Compares the keys that the target already has with the source, before `mokv mirror` makes its
-//! first write.
+//! Compares the keys that the target cluster already has with the source cluster, before `mokv mirror` makes its first write.
 //!
-//! The mirror keeps no state on disk. After a restart, it therefore cannot distinguish its own
-//! outdated copies from the writes of a program that has already moved to the target. It adopts the
-//! keys that equal the source as its own, and requires the operator to decide about extra and
-//! differing keys.
+//! The *ledger* is the mirror's in-memory record of the keys that it has written, and may therefore overwrite or delete. The mirror keeps no state on disk. After a restart, it cannot distinguish its own outdated copies from the writes of a program that has already moved to the target. So it *adopts* the keys that equal the source, which means that it enters them into the ledger as its own. The operator must decide about the *extra* keys, which only the target has (`--further`), and about the *differing* keys (`--differing`).
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -52,8 +48,7 @@ struct TargetScanResult {
     revision: u64,
 }
 
-/// Fills the ledger with the keys that the target already has. Fails if there are extra or
-/// differing keys, and the operator has not said what to do with them.
+/// Fills the ledger (the mirror's record of its own keys) with the keys that the target already has. Fails if some exist only in the target or differ from the source, and the operator has not said what to do with them.
 ///
 /// Returns the revision of the source with which the target was compared, or 0 if the target is
 /// empty.
@@ -87,7 +82,7 @@ pub(super) async fn scan_target(
         )));
     }
 
-    // Extra keys that stay in the ledger are deleted by the first listing of the source.
+    // The mirror will delete every key in its ledger that the source lacks. So to keep the keys that only the target has, remove them from the ledger.
     match choices.further {
         Some(ExtraKeysAction::Delete) if is_source_empty => Err(MirrorError::Other(failed!(
             "the source has no key with this prefix, so --further delete would empty the target; nothing was \
@@ -101,7 +96,7 @@ pub(super) async fn scan_target(
     }
 }
 
-/// Adopts all keys of the target into the ledger, and compares them with a listing of the source.
+/// Enters all keys of the target into the ledger as if the mirror had written them, and compares them with a listing of the source.
 async fn compare(
     writer: &TargetWriter<'_, impl MirrorEnvironment>,
     choices: ExistingKeyArgs,

@@ -1,5 +1,4 @@
-//! Schedules the renewals of the leases that `mokv mirror` holds in the target for its copied keys.
-//! Does no I/O.
+//! Schedules the renewals of the leases that `mokv mirror` holds for its copied keys. The mirror copies keys from a *source* cluster to a *target* cluster, and grants each lease there with the same id. This module does no I/O.
 //!
 //! The mirror renews a lease without checking it in the source: when the lease ends there, the
 //! source's deletes remove the keys from the target too. So the entries of a service registry
@@ -16,16 +15,15 @@ const RENEWALS_PER_TTL: u64 = 3;
 #[derive(Default)]
 pub(super) struct LeaseRenewalSchedule {
     by_id: BTreeMap<i64, TargetLease>,
-    /// The times of the next renewals, with their leases.
+    /// The next renewals, as pairs of the due time in milliseconds and the lease id.
     schedule: BTreeSet<(u64, i64)>,
-    /// The number of grants and renewals that have succeeded so far. It orders them relative to
-    /// concurrent calls.
+    /// The number of grants and renewals that have succeeded so far. It serves as a clock that shows whether a lease was confirmed after a concurrent call for it had started.
     confirmation_count: u64,
 }
 
 #[derive(Default)]
 struct TargetLease {
-    /// The number of ledger entries that refer to this lease.
+    /// The number of references to this lease from copied keys and from puts in flight.
     key_count: usize,
     /// The time of the next renewal, or `None` while the target is not known to have the lease.
     due_ms: Option<u64>,
@@ -107,6 +105,8 @@ impl LeaseRenewalSchedule {
         if let Some(old_ms) = std::mem::replace(&mut lease.due_ms, due_ms) {
             self.schedule.remove(&(old_ms, id));
         }
-        self.schedule.extend(due_ms.map(|due_ms| (due_ms, id)));
+        if let Some(due_ms) = due_ms {
+        self.schedule.insert((due_ms, id));
+        }
     }
 }

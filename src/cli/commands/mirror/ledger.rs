@@ -1,5 +1,4 @@
-//! Tracks which keys in the target `mokv mirror` has written, and so decides which keys it may
-//! write and which leases it must renew. Does no I/O.
+//! Tracks which keys `mokv mirror` has written, and so decides which keys it may write and which leases it must renew. The mirror copies keys from a *source* cluster to a *target* cluster, and the *ledger* has one entry for each key. This module does no I/O.
 //!
 //! The mirror overwrites and deletes only what it has written itself. The ledger stores the
 //! target's revision of each such write, and the next write of that key is guarded by a compare
@@ -12,9 +11,9 @@
 //! | the value and the lease of the mirror's last write | the key is still the mirror's; retry with its new revision |
 //! | no key, and this write is a delete | the write is done |
 //! | no key, and its lease has expired in the target | the key is still the mirror's; create it again |
-//! | anything else | another client owns the key, until the source deletes it |
+//! | anything else | another client has changed the key; leave it alone until the source deletes it |
 //!
-//! Two counters number events, so that an entry can be compared with them instead of being reset:
+//! Two counters number events. An entry stores the number of the last event that concerned it, so no flag has to be reset in all entries:
 //!
 //! - Each full listing of the source gets a number, which is stored in the entries of the keys that
 //!   it contains. When the listing ends, an entry with an older number belongs to a key that the
@@ -65,8 +64,7 @@ pub(super) struct GuardedWrite<'a> {
     /// The `mod_revision` that the key must still have in the target, or 0 if the key must not
     /// exist.
     pub(super) expected_revision: u64,
-    /// The value of [`MirrorLedger::expiry_count`] when the write was planned. An expiry with a
-    /// higher number was discovered later, and may have removed the key again.
+    /// The value of [`MirrorLedger::expiry_count`] when the write was planned. If that counter is higher later, a lease was found expired in the meantime, and its expiry may have removed the key again.
     expiry_count_at_send: u32,
 }
 
@@ -77,8 +75,7 @@ pub(super) enum MirrorConflict {
     /// A put was skipped, so the target differs from the source. The mirror will exit with a
     /// failure.
     PutSkipped(Bytes),
-    /// A delete was skipped. This is not a failure: the program that owns the key has moved to the
-    /// target.
+    /// A delete was skipped. This is not a failure: it is expected when the program that writes the key has moved to the target, and its old copy in the source goes away.
     DeleteSkipped(Bytes),
 }
 
@@ -116,7 +113,7 @@ enum KeyOwner {
     },
 }
 
-/// The mirror's record of every key that it has seen in the source or has adopted in the target.
+/// The mirror's record of every key that it has seen in the source, or has found in the target at the start.
 #[derive(Default)]
 pub(super) struct MirrorLedger {
     entries: BTreeMap<Bytes, LedgerEntry>,
@@ -209,8 +206,7 @@ impl MirrorLedger {
         self.entries.len()
     }
 
-    /// Returns the keys that were seen in the source. This excludes adopted keys that exist only in
-    /// the target.
+    /// Returns the keys that were seen in the source. This excludes the keys that were found only in the target at the start.
     pub(super) fn copied_keys(&self) -> Vec<Bytes> {
         let copied = self.entries.iter().filter(|(_, entry)| entry.last_listing_number != 0);
         copied.map(|(key, _)| key.clone()).collect()
@@ -295,9 +291,7 @@ impl MirrorLedger {
         let key = &write.change.key;
         let entry = write.change.digest().map(|digest| {
             let old = self.entries[key];
-            // The write has restored a key that expired before it was sent. But keep an expiry that
-            // was discovered while the write was in flight, because it may have removed the key
-            // again.
+            // If the key had expired before this write was sent, the write has restored it, so clear the mark. Keep the mark of an expiry that was discovered while the write was in flight, because that expiry may have removed the key again.
             let expiry_number =
                 if old.expiry_number > write.expiry_count_at_send { old.expiry_number } else { 0 };
             LedgerEntry {
@@ -387,7 +381,7 @@ impl MirrorLedger {
 
         let new = new.unwrap_or_default();
         let old = old.unwrap_or_default();
-        // Attach before detaching, so that a lease which both entries have stays in the schedule.
+        // Count the new entry's leases before releasing the old one's. A lease that both have would otherwise drop to zero keys, and lose its scheduled renewal.
         new.leases().for_each(|id| self.leases.attach(id));
         old.leases().for_each(|id| self.leases.detach(id));
 

@@ -7,11 +7,20 @@
 //!                                                       ledger and leases
 //! ```
 //!
-//! `ledger` records which keys the mirror has written, `leases` schedules their renewals, and
-//! `backlog` merges changes into transactions. These three do no I/O. `initial_scan`, `follower`
-//! and `writer` call the clusters only through the trait in `environment`, so the seeded tests can
-//! run them against a model. The mirror never writes to the source, and keeps no state outside its
-//! process.
+//! The *source* is the cluster of `--from`, and the *target* that of `--endpoints`. The mirror never writes to the source, and keeps no state outside its process.
+//!
+//! | module | role |
+//! |---|---|
+//! | `initial_scan` | compares the keys that the target already has with the source |
+//! | `follower` | lists and watches the source |
+//! | `backlog` | queues the changes, and merges them into transactions |
+//! | `writer` | writes the transactions, each guarded by compares against other clients' writes |
+//! | `ledger` | records which keys the mirror has written |
+//! | `leases` | schedules the renewals of their leases |
+//! | `environment`, `clusters` | the trait for all calls to the clusters, and its implementation |
+//! | `report` | prints the progress, the lag and the skipped keys |
+//!
+//! `backlog`, `ledger` and `leases` do no I/O. `initial_scan`, `follower` and `writer` call the clusters only through the trait, so the seeded tests can run them against a model.
 
 mod backlog;
 mod clusters;
@@ -114,8 +123,7 @@ let revision = follower.revision.get();
     })
 }
 
-/// Calls both clusters once, and records their ids. A wrong address or user thus fails the command
-/// at once. Later calls are retried during an outage, and a wrong address would look like one.
+/// Calls both clusters once, and records their ids. A wrong address or user thus fails the command at once. Later calls would not reveal a wrong address, because it looks like an outage, and they are retried without end.
 async fn connect(
     args: &MirrorArgs,
     source: Client,

@@ -1,5 +1,7 @@
 //! Reports the progress and the lag of `mokv mirror` on stderr, and the keys that it has skipped
 //! because other clients changed them.
+//!
+//! The mirror copies keys from a *source* cluster to a *target* cluster. The *lag* is the age of the oldest change that is not yet written to the target. A *conflict* is a put or a delete that was skipped; the mirror's *ledger* of written keys collects them. A *probe* is one poll of the source's revision.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -27,8 +29,7 @@ const MAX_REPORTED_KEYS: u64 = 100;
 
 pub(super) struct MirrorReporter<'a> {
     follower: &'a MirrorFollower<'a, MirrorClusterPair>,
-    /// The polled revisions of the source, each with the time of its poll. They show how old a
-    /// change already was when it arrived, so that the lag includes that time.
+    /// The results of recent polls of the source, oldest first, as pairs of its revision and the time in milliseconds. They show how old a change already was when it arrived, so that the lag includes that time.
     probes: RefCell<VecDeque<(u64, u64)>>,
     is_source_unreachable: Cell<bool>,
     /// The number of keys for which a put was skipped.
@@ -38,14 +39,12 @@ pub(super) struct MirrorReporter<'a> {
 
 impl<'a> MirrorReporter<'a> {
     pub(super) fn new(follower: &'a MirrorFollower<'a, MirrorClusterPair>) -> Self {
-        let (probes, is_source_unreachable, skipped_put_count, skipped_delete_count) =
-            Default::default();
         MirrorReporter {
-            follower,
-            probes,
-            is_source_unreachable,
-            skipped_put_count,
-            skipped_delete_count,
+        follower,
+        probes: RefCell::default(),
+        is_source_unreachable: Cell::new(false),
+        skipped_put_count: Cell::new(0),
+        skipped_delete_count: Cell::new(0),
         }
     }
 
@@ -92,8 +91,7 @@ impl<'a> MirrorReporter<'a> {
         }
     }
 
-    /// Takes the new conflicts from the ledger, counts them, and prints the first
-    /// [`MAX_REPORTED_KEYS`] of each kind.
+    /// Takes the writes that the mirror has skipped since the last call, because other clients had changed their keys. Counts them, and prints the first [`MAX_REPORTED_KEYS`] of each kind.
     pub(super) fn report_conflicts(&self) {
         let conflicts = std::mem::take(&mut self.follower.writer.ledger.borrow_mut().conflicts);
         for conflict in conflicts {

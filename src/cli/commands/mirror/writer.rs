@@ -1,6 +1,6 @@
-//! Writes the changes of `mokv mirror` to the target, and keeps their leases alive there. Each
-//! write is guarded by a compare from the ledger, so that it never overwrites a key that another
-//! client has changed.
+//! Writes the changes that `mokv mirror` has read from the *source* cluster to the *target* cluster, and keeps their leases alive there.
+//!
+//! The *ledger* records the revision at which the mirror last wrote each key. Each write is guarded by a compare with that revision, so that it never overwrites a key that another client has changed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -21,10 +21,9 @@ use crate::cli::quoting::quote;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two warnings about outages.
 const WARNING_INTERVAL_MS: u64 = 10_000;
-/// How often a call is still retried once the mirror is stopping. A leader election causes one
-/// failure, which should not fail the mirror.
+/// How many times a call is still retried once the mirror is stopping. A leader election causes one failure, which should not fail the mirror.
 const MAX_RETRIES_WHILE_STOPPING: u32 = 2;
-/// The delay before the schedule is checked again, if no renewal was due.
+/// The delay before the mirror looks for due lease renewals again, if there was none.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of leases that are renewed before the schedule is checked again. It bounds
 /// how long an urgent renewal waits behind others.
@@ -56,8 +55,14 @@ impl TargetVersion {
 
 impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
     pub(super) fn new(env: &'a S) -> Self {
-        let (ledger, is_stopping, calls, renewals, last_warning_ms) = Default::default();
-        TargetWriter { env, ledger, is_stopping, calls, renewals, last_warning_ms }
+        TargetWriter {
+        env,
+        ledger: RefCell::default(),
+        is_stopping: Cell::new(false),
+        calls: CallLimiter::default(),
+        renewals: CallLimiter::default(),
+        last_warning_ms: Cell::new(None),
+        }
     }
 
     /// Retries `call` for as long as it fails with an outage. Once the mirror is stopping, it
@@ -155,9 +160,7 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         read.sort_by_key(|(index, _)| *index);
         let states = Vec::from_iter(writes.iter().zip(read.into_iter().map(|(_, state)| state)));
 
-        // A key may be missing because its lease expired, or because another client deleted it.
-        // Renew the leases of missing keys first, so that the ledger has recorded any expiry before
-        // it decides.
+        // A key may be missing because its lease expired, and must then be written again. Or another client deleted it, and it must be left alone. Renew the leases of missing keys first, which records any expiry, so that `reconcile` can tell the two apart.
         let mut leases = BTreeSet::new();
         for (write, _) in
             states.iter().filter(|(_, state)| matches!(state, TargetKeyState::Changed(None)))

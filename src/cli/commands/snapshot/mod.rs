@@ -1,5 +1,7 @@
 //! Saves, inspects, converts and restores backups: `mokv snapshot save`, `status`, `convert` and
 //! `restore`.
+//!
+//! The input of the last three is a backup of mökv, a snapshot of etcd, or a point in time of an *archive* (backups with a log of all later changes). A restore can *bump* the revision: it raises the revision above any that the old cluster may have reached, so that clients never see one reused.
 
 mod rotation;
 mod save;
@@ -175,6 +177,7 @@ fn check_target(path: &Path) -> Result<(), CliError> {
     target.map(drop).ok_or_else(not_a_file)
 }
 
+/// Restores the backup into the empty data directory that `serve` configures, and prints how to start the new cluster. Raises the revision by at least `min_bump`.
 fn restore(
     input: &BackupInputArgs,
     at: &RestorePointArgs,
@@ -183,7 +186,9 @@ fn restore(
     serve: &ServeArgs,
 ) -> Result<(), CliError> {
     let settings = config::resolve(serve)?.settings;
-    config::etcd::unread_variables_warning().inspect(|message| warning!("{message}"));
+    if let Some(message) = config::etcd::unread_variables_warning() {
+    warning!("{message}");
+    }
 
     // Verify the backup before touching the data directory, so that a corrupt backup leaves it
     // empty.
@@ -211,7 +216,9 @@ fn restore(
     }
 
     let mut printer = OutputPrinter::stdout();
-    etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
+    if let Some(contents) = &etcd {
+    printer.line(format_args!("{contents}"))?;
+    }
     printer.line(format_args!(
         "restored in {} as {} ({}); start it with the same options, and others with empty data \
          directories once `mokv status` succeeds here. Give each server all members as seeds ({})",
@@ -233,7 +240,9 @@ fn print(
         OutputFormat::Plain => {
             printer
                 .line(format_args!("revision {revision}, {versions} versions, {bytes} bytes"))?;
-            etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
+            if let Some(contents) = etcd {
+            printer.line(format_args!("{contents}"))?;
+            }
         }
         OutputFormat::Table => printer.table(
             &["REVISION", "VERSIONS", "BYTES", "CLUSTER"],

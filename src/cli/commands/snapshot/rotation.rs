@@ -5,9 +5,7 @@
 //! `202701` and `2027010913` come from different schedules. A cluster that has lost its data gets a
 //! new id, so its saves never remove the backups of its predecessor.
 //!
-//! Several hosts may save into one directory at the same time, without a shared lock. They all rank
-//! the backups in the same order, and each removes a backup only if it sees at least `--keep`
-//! backups of a higher rank. So no host ever removes one of the highest-ranked backups.
+//! Several hosts may save into one directory at the same time, without a shared lock. They all rank the backups in the same order: by revision, then by modification time. Each host removes a backup only if it sees at least `--keep` backups of a higher rank. So no host ever removes one of the highest-ranked backups.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirEntry, File};
@@ -42,8 +40,7 @@ struct RotationPlan<'a> {
     uncounted: Vec<(&'a BackupFileRank, &'static str)>,
 }
 
-/// Removes all but the newest `keep` backups in the series of the new backup at `path`, and prints
-/// their names.
+/// Removes the oldest backups that have the same cluster and the same name pattern as the new backup at `path`, so that `keep` of them remain. Prints the names of the removed files.
 pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
     let dir = directory_of(path);
     let backups = list_backups(dir).map_err(|error| with_path(dir, error))?;
@@ -77,6 +74,7 @@ pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Selects the backups to remove after `new` was saved, and those that get a warning because they match only its cluster or only its name pattern, or predate a rollback.
 fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) -> RotationPlan<'a> {
     let mut plan = RotationPlan::default();
     let mut series = Vec::new();
@@ -88,8 +86,7 @@ fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) ->
             (true, false) => {
                 "whose name differs in more than its digits, or has a date of another length"
             }
-            // An older file with a higher revision means that the store was rolled back. If such
-            // backups counted, they would outrank the new ones, and take all the slots of `--keep`.
+            // An older file with a higher revision means that the store was rolled back. Backups are ranked by revision, so if such files counted, they would fill `--keep`, and the backups since the rollback would be removed instead.
             (true, true) if backup.revision > new.revision && backup.modified < new.modified => {
                 "which has a higher revision"
             }
@@ -101,8 +98,7 @@ fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) ->
         plan.uncounted.push((backup, reason));
     }
 
-    // Keep the highest ranks. Also keep anything that ranks above the new backup or was written
-    // after it.
+    // Reduce `series` to the backups to remove. Spare the `keep` highest ranks, and also anything that ranks above the new backup or was written after it.
     series.sort_unstable();
     series.truncate(series.len().saturating_sub(keep));
     series.retain(|backup| *backup < new && backup.modified <= new.modified);
@@ -129,8 +125,7 @@ fn list_backups(dir: &Path) -> io::Result<Vec<BackupFileRank>> {
     Ok(backups)
 }
 
-/// Reads the label of a backup file. Returns `None` for any other entry, for a file that a save is
-/// still writing or has set aside, and for a file that was just removed.
+/// Reads the cluster and the revision of a backup file. Returns `None` for any other entry, for a file that a save is still writing or has set aside, and for a file that was just removed.
 fn read_backup_file(entry: &DirEntry) -> Option<BackupFileRank> {
     let name = entry.file_name();
     let metadata = entry.metadata().ok()?;

@@ -1,4 +1,6 @@
 //! Writes a backup of a member or of a data directory: `mokv snapshot save`.
+//!
+//! Each backup is verified while it is written. Before it replaces an existing file, the two are compared by their *labels*, which name a backup's cluster and revision. If the new backup does not continue the history of the old one, the cluster may have lost data, so the old file is renamed instead of overwritten.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -62,6 +64,7 @@ enum BackupStaleness {
     Stopped { term: u64, index: u64 },
 }
 
+/// Saves a verified backup to `file`, and prints its summary. With `keep`, then removes older backups with similar names, so that this many remain.
 pub(super) fn save(
     file: &Path,
     source: &SaveSourceArgs,
@@ -74,9 +77,7 @@ pub(super) fn save(
     }
     check_target(file)?;
 
-    // Detect a concurrent save that replaces the file meanwhile. That excuses a higher revision in
-    // the old file only if this backup is from a member with a quorum, which is sure to have
-    // everything from before this command began.
+    // Remember which file is at this path now, to detect a concurrent save that replaces it. Such a file may have a higher revision than this backup although nothing was lost. That is certain only if this backup is from a member with a quorum, because it then has every write from before this command began.
     let old_version = version_of(file);
     let is_current = !source.stale && source.data_dir.is_none();
     let (staleness, summary) = file::replace_or_keep(
@@ -112,8 +113,7 @@ fn check_old_file(old: &Path, new: &Path, has_concurrent_save: bool) -> OldFileD
         Ok(warning) => OldFileDecision::decide(warning, || proof_of_loss(old, new)),
         Err(error) if error.is_corruption() => compression::reason_to_keep(old)
             .map_or(OldFileDecision::Overwrite, OldFileDecision::Keep),
-        // A concurrent save has just renamed the old file, so there is nothing to keep. That save
-        // may write a new file at any time, which must not be renamed by mistake.
+        // A concurrent save has just renamed the old file, so there is nothing to keep. Do not return `Keep`: that save may put its new backup at this path at any time, and the wrong file would be renamed.
         Err(backup::BackupError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
             OldFileDecision::Overwrite
         }

@@ -1,4 +1,6 @@
 //! Defines the options of `mokv undo`, and derives from them the range of revisions to undo.
+//!
+//! The range begins after the *base* revision, to which the keys return, and ends with `until`, if that is given. The *policy* says whether keys that would be skipped by default are reverted too.
 
 use clap::ArgGroup;
 
@@ -142,9 +144,7 @@ impl UndoArgs {
         self.prefix.as_deref().unwrap_or_default().as_bytes()
     }
 
-    /// Returns the range of revisions to undo. `resolve` converts a time or a revision into a
-    /// revision; it is called for the start of the range first, and then for its end, if there is
-    /// one.
+    /// Returns the range of revisions to undo. It begins after `default_base` if no option names its start. `resolve` converts a time or a revision into a revision; it is called for the start of the range first, and then for its end, if there is one.
     pub(super) fn undo_range(
         &self,
         default_base: Option<u64>,
@@ -157,7 +157,7 @@ impl UndoArgs {
         let base = resolve(base.ok_or_else(missing)?)?;
         let until =
             self.revision.map(RestorePoint::Revision).or(self.until).map(resolve).transpose()?;
-        if let Some(until) = until.filter(|until| *until < base) {
+        if let Some(until) = until && until < base {
             return Err(usage!(
                 "--until is revision {until}, which is before {base}; give a later one"
             ));

@@ -6,6 +6,8 @@
 //!   current keys and leases ─────┘
 //!          sources.rs                         backup/undo.rs   this file          writes.rs
 //! ```
+//!
+//! The range begins after the *base* revision, to which the keys return. The *scan* collects the old and the current version of each key. The *plan* has one *step* for each key that differs. A step is a write, or a *skip* if the key was written after the range or its lease has ended. Each write is guarded by a compare, so it never overwrites a change that the plan did not see.
 
 mod args;
 mod sources;
@@ -42,9 +44,10 @@ pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
     )
 }
 
+/// Plans the undo, prints it, asks for confirmation, and makes its writes.
 async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let scan = sources::scan_keys(client, args).await?;
-    if let Some(revision) = args.revision.filter(|_| scan.is_empty()) {
+    if let Some(revision) = args.revision && scan.is_empty() {
         return Err(no_change_error(revision, args));
     }
     let range = scan.range;
@@ -52,8 +55,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         writes::find_ended_leases(client, &CallLimiter::default(), scan.leases()).await?;
     let mut steps = scan.plan(&ended_leases, args.policy());
 
-    // Without `--until`, the undo only restores old keys. A key that was created later does not
-    // prevent that, so it is left out of the plan and not counted as skipped.
+    // Without `--until`, the undo only restores old keys. A key that was created later has no old version to restore, so it is left out of the plan and not counted as skipped.
     let is_newer = |step: &mut UndoStep| {
         range.until.is_none() && step.before.is_none() && !step.action.is_write()
     };
@@ -89,8 +91,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let result =
         writes::write(client, &mut steps, &progress, args.policy(), args.client.timeout).await;
 
-    // These steps were all writes. Any that is now a skip had its key or its lease changed after
-    // the plan was made.
+    // These steps were all planned as writes. `write` has turned a step into a skip if its key changed or its lease ended in the meantime. Keep only those, to report them.
     steps.retain(|step| !step.action.is_write());
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
     let revisions = progress
@@ -292,7 +293,9 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         for event in events {
             let finished =
                 pending_revision.take_if(|(first, ..)| first.revision() != event.revision());
-            finished.map(&mut print).transpose()?;
+            if let Some(finished) = finished {
+            print(finished)?;
+            }
 
             let is_delete = event.is_delete();
             let (_, puts, deletes) = pending_revision.get_or_insert((event, 0, 0));
@@ -303,6 +306,8 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
             }
         }
     }
-    pending_revision.map(print).transpose()?;
+    if let Some(last) = pending_revision {
+    print(last)?;
+    }
     printer.finish()
 }

@@ -1,6 +1,8 @@
 //! Reads the data from which `mokv undo` plans its writes: the old versions of the keys, from the
 //! cluster's history, a backup or an archive, and their current versions.
 //!
+//! The *undo range* is the revisions to revert. It begins after the *base* revision, to which the keys return. The *scan* collects three things for each key: its version at the base, its later changes, and its current version. An *archive* holds backups and a log of changes, and a *timeline* is the history of one cluster in it.
+//!
 //! etcd sends each revision as one message, which needs memory in addition to the old values: about
 //! 70 MB for a delete of 600,000 small keys.
 
@@ -135,8 +137,7 @@ async fn scan_history(
     }
 }
 
-/// Scans a backup. Returns the scan, which still lacks the current versions, and the last revision
-/// whose changes it includes, or 0 if it includes none.
+/// Reads the old versions of the keys from a backup. Returns them in a scan that still lacks the current versions, and the last revision whose changes the scan includes, or 0 if it includes none.
 fn scan_backup(
     opened: &mut OpenedBackup,
     args: &UndoArgs,
@@ -144,10 +145,11 @@ fn scan_backup(
 ) -> Result<(UndoScan, u64), CliError> {
     let last = opened.revision();
     let range = args.undo_range(Some(last), revision_of)?;
-    [range.base]
-        .into_iter()
-        .chain(args.revision)
-        .try_for_each(|revision| opened.check_has_revision(revision))?;
+    opened.check_has_revision(range.base)?;
+    if let Some(revision) = args.revision {
+    opened.check_has_revision(revision)?;
+    }
+
     let has_changes = range.until.is_some_and(|until| until <= last);
     if !has_changes {
         check_revision_exists(range.until.unwrap_or(0), current_revision)?;
@@ -163,21 +165,18 @@ fn scan_backup(
     Ok((scan, if has_changes { last } else { 0 }))
 }
 
-/// Scans an archive. Returns the scan, which still lacks the current versions, and the last
-/// revision whose changes it includes, or 0 if it includes none.
+/// Reads the old versions of the keys from an archive. Returns them in a scan that still lacks the current versions, and the last revision whose changes the scan includes, or 0 if it includes none.
 fn scan_archive(
     archive: &ArchiveHandle,
     args: &UndoArgs,
     cluster_id: u64,
 ) -> Result<(UndoScan, u64), CliError> {
-    // The closure runs first for the start of the range, which selects the timeline, and then for
-    // its end.
+    // `undo_range` calls the closure first for the start of the range, and then for its end. The start selects the timeline (the history of one cluster in the archive), and the end is looked up in the same one.
     let mut located = None::<(ArchiveListing<'_>, ResolvedPoint)>;
     let range = args.undo_range(None, |point| {
         if let Some((listing, base)) = &located {
             let until = listing.locate(Some(point))?;
-            // The end lies behind a reconnect point of the archiver. Assemble its state, which
-            // fails unless its changes continue the same history as the old values.
+            // The end lies after a reconnect of the archiver, where the cluster may have had another history. Assemble the state at the end only as a check: that fails unless its changes continue the history of the old values.
             if until.replay_path.is_some() && until.replay_path != base.replay_path {
                 OpenedBackup::from_archive(listing, &until)?;
             }
@@ -189,7 +188,8 @@ fn scan_archive(
             archive.list_for_state(source.timeline, Some(point), *cross_reconnects)?;
         let base = listing.locate(Some(point))?;
         listing.reader.catalogs.retain(|candidate| candidate.timeline.number == base.timeline);
-        Ok(located.insert((listing, base)).1.revision)
+        let (_, base) = located.insert((listing, base));
+        Ok(base.revision)
     })?;
 
     let (listing, base) = located.expect("a mistake has a base");
@@ -223,8 +223,7 @@ fn scan_archive(
         };
         scan_log(base.revision + 1, until)?;
 
-        // Changes after the range only reveal keys that were deleted again. If they cannot be read,
-        // continue: the comparison with the current versions still protects every later value.
+        // The changes after the range are needed only to find keys that were deleted again on purpose. If they cannot be read, continue with a warning. Such keys may then return, but no later value is overwritten, because the current versions are compared too.
         if let Err(error) = scan_log(until + 1, catalog.revisions().1) {
             warning!("keys that were deleted again later may return: {error}");
         }
@@ -233,7 +232,7 @@ fn scan_archive(
     Ok((scan, scanned_until))
 }
 
-/// Adds a change after the base revision to the scan, if its key has the prefix.
+/// Adds a change from after the start of the undo range to the scan, if its key has the prefix.
 fn add_change(scan: &mut UndoScan, change: &KeyValue, args: &UndoArgs) -> Result<(), CliError> {
     if change.key.starts_with(args.prefix()) {
         scan.add_change(change_of(change))?;
@@ -241,7 +240,7 @@ fn add_change(scan: &mut UndoScan, change: &KeyValue, args: &UndoArgs) -> Result
     Ok(())
 }
 
-/// Adds the versions up to the base revision to the scan, for the keys with the prefix.
+/// Adds the versions from before the undo range to the scan, for the keys with the prefix.
 fn add_old_versions(
     scan: &mut UndoScan,
     opened: &mut OpenedBackup,

@@ -1,6 +1,8 @@
 //! Makes the writes of `mokv undo`: at one revision if they fit into a transaction, and otherwise
 //! in batches.
 //!
+//! A *step* is the planned put or delete that reverts one key, with the revision that the key had when the undo *scanned* it. If the key has changed since, the step becomes a *skip*, and is not written.
+//!
 //! `mokv push` writes at one revision, so that no program sees half of its settings, and the undo
 //! of a push must do the same. A transaction of that size cannot hold a compare for each key, so a
 //! single compare of their whole range guards them all.
@@ -137,8 +139,7 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
     let last = &steps[steps.len() - 1].key;
     let range = Keys::between(first, [&last[..], &[0]].concat());
     for _ in 0..MAX_ATTEMPTS {
-        // The scan may be old, because the confirmation prompt came after it. Read the keys again,
-        // to get a recent revision for the range compare.
+        // The steps may have been planned long ago, because the confirmation prompt came in between. Read the keys again, to get a recent revision for the range compare.
         let Some(revision) = skip_changed(client, range.clone(), steps).await? else { break };
 
         let (mut guards, writes) = guards_and_writes(steps);
@@ -152,9 +153,7 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
     Ok(None)
 }
 
-/// Returns the compares and the operations of the steps that write. The compares of existing keys
-/// come first: a large transaction keeps only the first compares, and the range compare cannot
-/// detect that such a key was deleted.
+/// Returns the compares and the operations of the steps that write. A large transaction keeps only its first compares, so those of existing keys come first. They matter most, because the compare of the whole range detects a put but not a delete.
 fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     let mut steps = Vec::from_iter(steps.iter().filter(|step| step.action.is_write()));
     let writes = steps.iter().copied().map(operation).collect();
@@ -244,7 +243,7 @@ async fn write_batch(
     Ok(())
 }
 
-/// Returns a compare that holds if the key still has the revision that the scan saw.
+/// Returns a compare that holds if the key still has the revision that it had when the undo was planned.
 fn guard(step: &UndoStep) -> Compare {
     Compare::revision(&step.key).equals(step.expected_revision)
 }

@@ -1,12 +1,10 @@
-//! Produces the events that `mokv watch` reports, one at a time: those of a plain watch or, with
-//! `--initial`, the updates of a [`Mirror`].
+//! Produces the events that `mokv watch` reports, one at a time: those of a plain watch or, with `--initial`, the updates of a [`Mirror`]. That type of the client lists the current values, follows their changes, and lists them again if it cannot read the next changes.
 //!
 //! A list of the current values is read completely into memory before its first value is reported.
 //! So a slow command cannot cause the list's revision to be compacted halfway, and never sees
 //! values of two revisions in one list.
 //!
-//! The user's command acts on single keys. So if the cluster has lost its data, only the deletes of
-//! the lost keys are held back, and all other changes are still reported.
+//! The user's command runs once for each event, and so acts on single keys. If the cluster has lost its data ("gone back"), the deletes of the lost keys are held back, so that the command does not act on them. All other changes are still reported.
 
 use mokv_client::mvccpb::event::EventType;
 use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};

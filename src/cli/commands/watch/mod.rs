@@ -212,8 +212,7 @@ async fn run_for_each(
         if args.client.output.is_some() || args.prev_kv {
             let printed = print_with(|out| print(out, &change, is_json, args.prev_kv));
 
-            // A closed pipe ends a watch without a command successfully. Here it is a failure,
-            // because the command has not run for this change.
+            // Turn any print error into a failure. A closed pipe normally makes `mokv` exit with 0, but here the command has not yet run for this change.
             printed.map_err(|error| {
                 failed!("{error}; the command has not run; {}", resume_advice(&change, args))
             })?;
@@ -256,6 +255,7 @@ async fn run_command(
     job.interruption_code().unwrap_or(code)
 }
 
+/// Builds the user's command for `change`, with the value on stdin and the other facts in environment variables.
 fn command_for(change: &ReportedEvent, args: &WatchArgs) -> io::Result<Command> {
     let event = &change.event;
 

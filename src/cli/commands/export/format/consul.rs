@@ -77,8 +77,7 @@ impl ConsulParser {
             return Err("an entry needs the fields key and value".to_owned());
         }
         if !has("flags") {
-            // Later entries may be lines of `mokv export`, so if possible advise only unwrapping
-            // the array. The text filter would drop their encodings and leases.
+            // If this entry has only fields of Consul's export, the array may really hold lines of `mokv export`. For text values, advise only unwrapping the array then, because `JQ_FROM_TEXT` would drop the encodings and leases of later entries.
             let advice = conversion_advice(if is_exported { ".[]" } else { JQ_FROM_TEXT });
             return Err(format!("without Consul's field flags, the encoding is unknown; {advice}"));
         }
@@ -128,6 +127,7 @@ impl ConsulParser {
     }
 }
 
+/// Returns advice that names two `jq` commands: one for base64 values, and one with the filter `from_text` for text values.
 fn conversion_advice(from_text: &str) -> String {
     format!(
         "if the values are base64, convert the file with `jq -c '{JQ_FROM_BASE64}'`, and if they are text, with \

@@ -65,6 +65,7 @@ pub(super) struct EtcdctlParser {
     has_count: bool,
 }
 
+/// The position of the parser within the JSON object of a response.
 enum EtcdctlPosition {
     /// After the name of a field.
     AfterName(String),
@@ -131,6 +132,7 @@ impl EtcdctlParser {
         }
     }
 
+    /// Reads the value of the field `name`, or for `kvs` only its opening bracket. Returns the position after that.
     fn read_field(
         &mut self,
         name: &str,
@@ -155,6 +157,7 @@ impl EtcdctlParser {
         Ok(EtcdctlPosition::AfterValue)
     }
 
+    /// Decodes `pair` and buffers it, or counts it in `leased` if it has a lease. Fails once too many keys without any value are buffered.
     fn add(&mut self, pair: EtcdctlKeyValue, leased: &mut KeyCounter) -> Result<(), String> {
         self.has_values |= pair.value.is_some();
         let [key, value] = [pair.key, pair.value.unwrap_or_default()]

@@ -1,5 +1,4 @@
-//! Reads only the keys from an existing export file. Each export compares its keys with those of
-//! the whole file that it replaces, so this reader skips the values to stay fast.
+//! Reads only the keys from an existing export file. Before `mokv export` replaces a file, it compares the keys in that file with those that it has exported. That takes a pass over the whole file, so this reader skips the values to stay fast.
 
 use std::io::{self, BufRead, BufReader, Read};
 

@@ -94,7 +94,10 @@ enum ImportReaderState {
 
 /// Counts keys for a message, and keeps the first key as an example.
 #[derive(Default)]
-struct KeyCounter(Option<(Bytes, u64)>);
+struct KeyCounter {
+first_key: Option<Bytes>,
+count: u64,
+}
 
 impl BatchedWrite for ImportEntry {
     fn key(&self) -> &Bytes {
@@ -128,12 +131,11 @@ impl ExportLine<i64> {
 impl<'a> ImportReader<'a> {
     /// Creates a reader for `input`, which is UTF-8, or UTF-16 with a byte order mark.
     pub fn new(input: impl Read + 'a) -> ImportReader<'a> {
-        let (consul, leased) = Default::default();
         ImportReader {
-            input: JsonScanner::new(input),
-            state: ImportReaderState::JsonLines,
-            consul,
-            leased,
+        input: JsonScanner::new(input),
+        state: ImportReaderState::JsonLines,
+        consul: ConsulParser::default(),
+        leased: KeyCounter::default(),
         }
     }
 
@@ -200,10 +202,12 @@ impl<'a> ImportReader<'a> {
                 return Ok(None);
             }
 
+            // The brace is alone on its line, so this is no line of an export. Report the error at the brace.
             if self.input.line != line_number {
                 self.input.line = line_number;
                 return Err(unfinished_object_message());
             }
+            // Put back what was consumed while looking for a field of etcdctl.
             line = format!("{{{name}").into_bytes();
         }
 
@@ -227,13 +231,15 @@ impl Iterator for ImportReader<'_> {
 
 impl KeyCounter {
     fn add(&mut self, key: &Bytes) {
-        self.0.get_or_insert_with(|| (key.clone(), 0)).1 += 1;
+        self.first_key.get_or_insert_with(|| key.clone());
+        self.count += 1;
     }
 
     fn describe(&self) -> Option<String> {
-        self.0.as_ref().map(|(key, count)| match count {
-            1 => display_name(key),
-            _ => format!("{count} keys, such as {}", display_name(key)),
+        let count = self.count;
+        self.first_key.as_ref().map(|key| match count {
+        1 => display_name(key),
+        _ => format!("{count} keys, such as {}", display_name(key)),
         })
     }
 }

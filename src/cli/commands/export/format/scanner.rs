@@ -105,6 +105,7 @@ impl<'a> JsonScanner<'a> {
             return Err(too_long_message());
         }
         value.map_err(|error| {
+            // The parser counts lines from the start of this value, not of the input, so remove its position from the message.
             let position = format!(" at line {} column {}", error.line(), error.column());
             display_name(error.to_string().trim_end_matches(&position))
         })

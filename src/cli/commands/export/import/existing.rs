@@ -16,10 +16,9 @@ use super::ImportBatch;
 /// For a value of at least this size, a short prefix is compared first. If the prefix differs, the
 /// full value is uploaded only once, in its put.
 const LARGE_VALUE_BYTES: usize = 1 << 10;
+/// The length of the prefix of a large value that is compared first.
 const PREFIX_BYTES: usize = 64;
-/// The maximum number of prefix checks in one transaction. Each is an inner transaction with two
-/// compares, and etcd limits the number of inner transactions plus the compares of one of them
-/// to 128.
+/// The maximum number of value prefixes that one transaction checks. Each check is an inner transaction with two compares. etcd requires that the number of inner transactions, plus the number of compares in any one of them, is at most 128.
 const MAX_PREFIX_CHECKS: usize = 126;
 
 /// A key of an import batch that already exists in the cluster. Both flags are false until
@@ -58,8 +57,7 @@ pub(super) async fn find(
 /// compares hold.
 #[derive(Default)]
 pub(super) struct ValueComparer {
-    /// True if the last batch had a changed value. The flat transaction is then skipped, because it
-    /// would probably fail and upload the values for nothing.
+    /// True if the last batch had a changed value. The next batch then skips the single transaction that tests whether all values are equal, because that test would probably fail and upload the values for nothing.
     expects_changes: Cell<bool>,
 }
 

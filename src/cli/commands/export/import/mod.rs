@@ -1,5 +1,6 @@
-//! Writes the keys of an export file into a cluster, in batches of one transaction each:
-//! `mokv import`.
+//! Writes the keys of an export file into a cluster, in batches of one transaction each: `mokv import`.
+//!
+//! An *entry* is one key of the input, with its value and the expiry of its lease. For each batch, the import finds out which keys exist, leaves out the entries that need no write or must not overwrite, grants new leases, and writes the rest. The size of the batches adapts to the duration of their calls, which a `BatchStopwatch` measures.
 
 mod existing;
 
@@ -121,8 +122,7 @@ impl ImportCounts {
     }
 }
 
-/// Returns the error for a regular file that has an invalid line. If the file is really a backup or
-/// a packed file, the error says that instead of describing the line.
+/// Returns the error for a regular file that has an invalid line. If the file is really a backup or is compressed, the error says that instead of describing the line.
 fn invalid_file_error(path: &Path, problem: String) -> CliError {
     if is_backup(path) {
         let advice = SuggestedCommand::local("export").option("from", path);
@@ -177,7 +177,9 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     });
 
     importer.bar.finish_and_clear();
-    dropped.borrow().iter().for_each(|what| note!("dropped {what}"));
+    for what in dropped.borrow().iter() {
+    note!("dropped {what}");
+    }
     stored.inspect_err(|_| {
         note!(
             "the import stopped after {} keys, which need not be the first ones; repeat it whole",
@@ -268,9 +270,7 @@ impl KeyImporter<'_> {
             stopwatch.lap();
         }
 
-        // Remove the entries that need no write. Putting an equal value would detach a lock's key
-        // from its holder's lease. An entry that may not overwrite its key is removed too, or the
-        // import would grant a lease that no key uses.
+        // Remove the entries that need no write. If the key already has the value, a put would only take it from its current lease, such as that of a lock's holder. If the entry may not overwrite the key, its put would be skipped anyway, but the import would first grant a lease that no key uses.
         for pair in &existing {
             let Some(entry) = batch.get(&pair.key) else { continue };
             if pair.is_equal {
@@ -296,9 +296,7 @@ impl KeyImporter<'_> {
         Ok(())
     }
 
-    /// Removes the entries with a lease whose keys the user may not read, and returns their number.
-    /// The put of such an entry is guarded by a compare, which needs read permission, so the server
-    /// would reject the whole batch.
+    /// Removes the entries that have a lease and whose keys the user may not read, and returns their number. Such an entry is written only if its key is absent. That compare needs the permission to read, so the server would reject the whole batch.
     async fn drop_unreadable(
         &self,
         client: &Client,
@@ -391,9 +389,7 @@ impl KeyImporter<'_> {
     }
 }
 
-/// Returns whether an entry may overwrite an existing key. An entry with a lease never may: the
-/// exported lock or registration may have a new holder, whose key would move to the imported lease
-/// and expire although the holder keeps renewing its own.
+/// Returns whether an entry may overwrite an existing key. An entry with a lease never may, because it may be a lock or a registration that has a new holder by now. The put would move that holder's key to the imported lease, and the key would expire although the holder keeps renewing its own lease.
 fn may_overwrite(entry: &ImportEntry, if_absent: bool) -> bool {
     !if_absent && entry.expiry.is_none()
 }
@@ -416,8 +412,7 @@ async fn check_size(client: &Client, entry: ImportEntry, if_absent: bool) -> Res
     }
     let failure = vec![put_op(&entry, 0, if_absent)];
     let result = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
-    // A denied permission is not an error here: the import skips an entry with a lease if the user
-    // may not read its key.
+    // The put of an entry with a lease includes a compare, which needs the permission to read the key. Without it, the import later skips the entry, so its size does not matter.
     if entry.expiry.is_some() && result.as_ref().is_err_and(Error::is_permission_denied) {
         return Ok(());
     }
