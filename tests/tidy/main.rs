@@ -62,8 +62,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/cli", &["cli", "text", "escape", "duration", "server", "backup"]),
 ];
 
-/// The folders whose files use the types in their `mod.rs`, which in turn uses those files. They are
-/// exempt from the check for import circles.
+/// The folders whose files use the types in their `mod.rs`, which in turn uses those files. They
+/// are exempt from the check for import circles.
 const SPLIT_MODULES: &[&str] = &[
     "src/cli/commands/export/",
     "src/cli/commands/export/format/",
