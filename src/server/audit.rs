@@ -1,8 +1,8 @@
 //! Appends the lines of the audit log (`--audit-log`) to its file, on a dedicated thread.
 //!
-//! Before each write, the thread checks whether the path still names the open file, so log rotation
-//! needs no signal. If lines have to be dropped, the thread writes a line with their count in their
-//! place.
+//! Lines wait for the thread in a spool: a queue of limited size, which drops and counts the lines that do not fit. The thread writes a line with the count of dropped lines in their place.
+//!
+//! Before each write, the thread checks whether the path still names the open file, so log rotation needs no signal.
 //!
 //! The file always ends with a complete line. Space is reserved before each write, and a partial
 //! line left by a failed write or a crash is truncated. If truncation is impossible, as with a
@@ -144,7 +144,11 @@ impl AuditFile {
     /// Preallocates `len_bytes`, plus space for a line that counts dropped lines. Fails only if the
     /// disk is full.
     fn reserve(&self, len_bytes: usize) -> io::Result<()> {
-        let Some(file) = self.file.as_ref().filter(|_| len_bytes > 0) else { return Ok(()) };
+        let Some(file) = &self.file else { return Ok(()) };
+        if len_bytes == 0 {
+            return Ok(());
+        }
+
         let end = file.metadata()?.len();
         let len_bytes = (len_bytes + DROPPED_COUNT_LINE_BYTES) as u64;
         match fallocate(file, FallocateFlags::KEEP_SIZE, end, len_bytes) {
@@ -279,7 +283,9 @@ fn open(path: &Path, spool: Option<&LineSpool>) -> io::Result<File> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = private::file_options().append(true).create(true).custom_flags(flags).open(path)?;
     // Ignore a failed repair: the server may have no permission to read the file.
-    let _ = spool.map(|spool| repair_last_line(&file, path, spool));
+    if let Some(spool) = spool {
+        let _ = repair_last_line(&file, path, spool);
+    }
     Ok(file)
 }
 

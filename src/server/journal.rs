@@ -15,6 +15,7 @@ use std::{env, io};
 use rustix::fs::fstat;
 use tracing::Level;
 
+/// The device and the inode of the journal's stream, or `None` if systemd has not passed them.
 static STREAM: LazyLock<Option<(u64, u64)>> = LazyLock::new(|| {
     let variable = env::var("JOURNAL_STREAM").ok()?;
     let (device, inode) = variable.split_once(':')?;

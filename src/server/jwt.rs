@@ -69,6 +69,7 @@ impl JwtConfig {
     }
 }
 
+/// Reads and parses the PEM file at `path`, if a path is given. An error message names the file.
 fn read<T>(
     path: Option<&Path>,
     parse: impl Fn(&[u8]) -> Result<T, String>,
@@ -126,6 +127,7 @@ fn public_key(text: &[u8]) -> Result<Vec<u8>, String> {
     bits.ok_or_else(|| "it has no public key or certificate; give one in PEM".to_owned())
 }
 
+/// Returns the raw bits of the key in a DER-encoded `SubjectPublicKeyInfo`.
 fn key_bits(info: &[u8]) -> Option<Vec<u8>> {
     Some(SubjectPublicKeyInfo::from_der(info).ok()?.1.subject_public_key.data.to_vec())
 }

@@ -19,6 +19,7 @@ use super::{audit, journal};
 /// level `fatal`.
 const FATAL: &str = "mokv::fatal";
 
+/// The log lines that wait to be written to stderr.
 pub(super) static LINES: LineSpool = LineSpool::new(1 << 20);
 /// True if an exit with an error logs a line with etcd's level `fatal`.
 static LOGS_FATAL: AtomicBool = AtomicBool::new(false);
@@ -61,7 +62,7 @@ pub(super) fn suppress_fatal_line() {
     LOGS_FATAL.store(false, Ordering::Relaxed);
 }
 
-/// Flushes the log and ends the process. Pass a code from 1 to 127 only after logging the error.
+/// Flushes the log and ends the process. A code from 1 to 127 may add a `fatal` line that refers to the lines above it, so the caller must log the error first.
 pub fn exit(code: i32) -> ! {
     if (1..128).contains(&code) {
         log_fatal(&format_args!("exit code {code}; the lines above have the cause"));

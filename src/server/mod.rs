@@ -8,7 +8,7 @@
 //!  +-----------------------------------------+     +------------------------------+
 //! ```
 //!
-//! An executor is a single-threaded event loop. With only one executor, no request crosses cores.
+//! An executor is a single-threaded event loop. With only one executor, no request crosses cores. The replica is the state machine of Raft, gossip and the store. The service owns the replica and handles client calls, and the driver does the I/O for both.
 
 mod audit;
 mod auth;
@@ -121,7 +121,9 @@ pub fn run(
     let tls = settings.network.start_tls()?;
     let jwt = load_jwt(&settings)?;
     warn_of_plaintext(&settings, &listeners, &shared);
-    settings.audits().then(|| audit::start(&settings.audit_log)).transpose()?;
+    if settings.audits() {
+        audit::start(&settings.audit_log)?;
+    }
     let metrics = start_metrics(&settings, listeners.metrics, &shared)?;
 
     let order = recovery::awaited_order(&settings, &shared);
@@ -235,8 +237,7 @@ fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     error.to_string().into()
 }
 
-/// Completes a shutdown. Quarantines the data of a removed server, and restarts the process if it
-/// must rejoin or `mokv recover` has requested that.
+/// Completes a shutdown. Moves the data of a removed server aside, into a quarantine directory. Restarts the process if the server must rejoin, or if `mokv recover` has requested a restart.
 fn complete_shutdown(
     files: &mut StdFiles,
     member_dir: MemberDir,
@@ -339,6 +340,7 @@ fn advertise_free_port(settings: &mut ServerSettings, listeners: &ResolvedListen
     }
 }
 
+/// Logs a warning if other machines can reach the data in plaintext, and another if peers need not use the configured TLS.
 fn warn_of_plaintext(
     settings: &ServerSettings,
     listeners: &ResolvedListeners,

@@ -64,8 +64,8 @@ impl NetworkSettings {
         let addrs = self
             .clients
             .iter()
-            .map(|listener| &listener.0)
-            .chain(self.peers.iter().map(|listener| &listener.0));
+            .map(|(addr, _)| addr)
+            .chain(self.peers.iter().map(|(addr, _)| addr));
         addrs.chain(&self.metrics).any(|addr| matches!(addr, ListenAddr::OwnHost(_)))
     }
 
@@ -177,10 +177,10 @@ impl ResolvedListeners {
             self.clients.iter().filter(|(_, services)| services.grpc || services.gateway);
         let all = with_data
             .map(|(addr, services)| (addr, &services.scheme))
-            .chain(self.peers.iter().map(|listener| (&listener.0, &listener.1)));
+            .chain(self.peers.iter().map(|(addr, scheme)| (addr, scheme)));
         let open = all
             .filter(|(_, scheme)| **scheme != ListenerScheme::Tls)
-            .filter_map(|listener| listener.0.as_ip());
+            .filter_map(|(addr, _)| addr.as_ip());
         let is_reachable =
             |first: IpAddr| !extra_ips.iter().chain([&first]).all(IpAddr::is_loopback);
         open.filter(|addr| is_reachable(addr.ip())).map(|addr| addr.port().to_string()).collect()

@@ -1,11 +1,13 @@
 //! Chooses the addresses at which a server listens for the host of `bind-addr`, and follows their
 //! changes.
 //!
+//! A *private* address is a loopback, link-local or private-range address, and any other is *public*. The *primary* address is the one at which the server must be able to bind every port. The *seeds* are the addresses at which the server looks for its cluster.
+//!
 //! | an address of the name | the server |
 //! |---|---|
 //! | belongs to this machine | listens there |
 //! | does not, or not yet, like a tentative IPv6 address | checks again later |
-//! | is public, while the first one is private and clients need no certificate | warns, and does not listen there |
+//! | is public, while the primary address is private and clients need no certificate | warns, and does not listen there |
 //! | is public, and the name had no public address of its IP family at the start | warns, and does not listen there |
 //! | was removed from DNS | keeps listening there while the machine has it |
 //!
@@ -218,11 +220,9 @@ impl OwnHost {
         }
     }
 
-    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` checks that
-    /// this machine has an address.
+    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` succeeds if this machine has the address that it is called with.
     fn update(&mut self, probe: impl Fn(IpAddr) -> io::Result<()>) {
-        // Only `AddrNotAvailable` means that the address is gone. A probe also fails for lack of
-        // file descriptors or ports.
+        // Only `AddrNotAvailable` means that the address is gone. `probe` binds a socket, so it also fails for lack of file descriptors or ports.
         let is_gone =
             |ip| probe(ip).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         self.listening.retain(|ip| !is_gone(*ip));
@@ -232,10 +232,14 @@ impl OwnHost {
         // accept connections on all addresses.
         let is_usable = |ip: &IpAddr| !ip.is_unspecified() && probe(*ip).is_ok();
         let named = Vec::from_iter(self.resolved.iter().copied().filter(is_usable));
-        named.iter().for_each(|ip| self.add(*ip));
+        for ip in &named {
+            self.add(*ip);
+        }
 
         if !named.iter().any(|ip| !ip.is_loopback() && self.listening.contains(ip)) {
-            self.routes.sources.clone().into_iter().for_each(|ip| self.add(ip));
+            for ip in self.routes.sources.clone() {
+                self.add(ip);
+            }
         }
 
         // Sort the list, because name servers rotate their records, and a new order must not be

@@ -1,4 +1,6 @@
 //! Logs the progress of a start, an import or a catch-up that takes long.
+//!
+//! In this file, *catch-up* covers all of these: the work from reading or importing the data to applying the log.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -19,6 +21,7 @@ static LOG_TIMER: Mutex<ProgressLogTimer> = Mutex::new(ProgressLogTimer(None));
 struct ProgressLogTimer(Option<Instant>);
 
 impl ProgressLogTimer {
+    /// Returns whether a progress line is due at `now`, and if so restarts the interval. Starts the timer if it is not running.
     fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = now >= *self.0.get_or_insert(now) + INTERVAL;
         if is_due {
@@ -38,7 +41,11 @@ pub(super) fn should_log() -> bool {
 /// over, and resets the timer.
 pub(super) fn log_stage(stage: Option<CatchUpStage>) {
     match stage {
-        None => LOG_TIMER.lock().into_iter().for_each(|mut timer| timer.0 = None),
+        None => {
+            if let Ok(mut timer) = LOG_TIMER.lock() {
+                timer.0 = None;
+            }
+        }
         Some(_) if !should_log() => {}
         Some(CatchUpStage::Receiving(bytes)) => {
             info!(bytes, "receiving a snapshot from the leader")

@@ -18,6 +18,7 @@ use std::{io, thread};
 use super::shared::{POLL_INTERVAL, SharedServerState};
 use crate::runtime::AsyncTimer;
 
+/// The interval between two messages that extend systemd's start timeout.
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that each extension of systemd's timeout allows for the rest of the start.
 const REMAINING_START_TIME: Duration = Duration::from_secs(90);
@@ -26,6 +27,7 @@ const REMAINING_START_TIME: Duration = Duration::from_secs(90);
 /// within a second, no extension is sent.
 #[must_use]
 pub(super) struct TimeoutExtension {
+    /// Dropping this sender closes the channel, which ends the thread that sends the extensions.
     _running: mpsc::Sender<()>,
 }
 

@@ -95,8 +95,7 @@ impl TlsContexts {
 /// with them.
 struct CertificateReloader {
     contexts: TlsContexts,
-    /// True if the server has started with a certificate that peers would reject, which a single
-    /// member may do. Such a certificate then does not count as a problem.
+    /// True if the server has started with a certificate that peers would reject, as the only member of a cluster may. Such a certificate then does not count as a `problem`.
     tolerates_rejection: bool,
     /// The error of the last reload, kept so that the same error is logged only once.
     error: Option<String>,
@@ -134,6 +133,7 @@ impl CertificateReloader {
         }
     }
 
+    /// Reloads the files, and updates whether they count as unusable for a restart.
     fn reload(&mut self) {
         let results = Vec::from_iter(self.contexts.all().map(|tls| tls.reload()));
         if results.contains(&Ok(true)) {

@@ -47,7 +47,9 @@ pub fn restore(
     if restored.is_err() && !names_before.iter().any(|name| name == LOCK_FILE) {
         // Errors of the cleanup are ignored, because the restore's error is the one to report.
         let _ = fs::remove_file(path.join(LOCK_FILE));
-        new_dirs.iter().for_each(|dir| _ = fs::remove_dir(dir));
+        for new_dir in &new_dirs {
+            let _ = fs::remove_dir(new_dir);
+        }
     }
     let (identity, _) = restored?;
 

@@ -1,5 +1,4 @@
-//! Answers other servers on the peer port while this server writes and loads its data for a forced
-//! recovery. The reply reports that the recovery is in progress here.
+//! Answers other servers on the peer port while this server writes and loads its data for a forced recovery, which makes a new cluster from one member's data. The reply reports that the recovery is in progress here.
 
 use std::io;
 use std::rc::Rc;
@@ -16,6 +15,7 @@ use crate::types::DiscoveryRequest;
 /// recovery. Dropping it stops the thread and frees the port.
 pub(in crate::server) struct RecoveryAnnouncer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
+/// Answers every discovery request with the same encoded reply.
 struct AnnouncementHandler(Bytes);
 
 impl RecoveryAnnouncer {

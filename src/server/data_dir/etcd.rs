@@ -1,5 +1,7 @@
 //! Inspects the files that etcd or `etcdutl` has left in a data directory, so that a start can
 //! decide whether to import them.
+//!
+//! A database is *frozen* if it has the alarm that `mokv migrate freeze` raises to stop etcd's writes. The *guard file* is a file that mökv puts into etcd's WAL directory to keep etcd from starting there again.
 
 use std::fs::{DirEntry, File};
 use std::io::{self, BufReader, Read};
@@ -41,7 +43,7 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     let log_checksum = logs
         .last()
         .or(outer_log.as_ref())
-        .map(|log_checksum| checksum(log_checksum))
+        .map(|path| checksum(path))
         .transpose()?
         .unwrap_or(0);
     let is_restored = database.exists() && restored_member_id(dir, wal_dir).is_some();

@@ -1,9 +1,6 @@
 //! Keeps a second process out of a data directory.
 //!
-//! A server holds a lock (flock) on the file `LOCK_NAME` in its member directory. The kernel
-//! releases the lock however the process ends. The file contains the process id, but only for error
-//! messages and operators. If the top of the data directory has a `LOCK_NAME` too, it is also
-//! locked, which protects a member while it moves from there to `member/mokv`.
+//! A server holds a lock (flock) on the file `LOCK` in its member directory, which has the member's files: either the data directory itself or its subdirectory `member/mokv`. The kernel releases the lock however the process ends. The file contains the process id, but only for error messages and operators. If the top of the data directory has a `LOCK` file too, it is also locked, which protects a member while it moves from there to `member/mokv`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -19,7 +16,7 @@ use crate::server::retry::retry;
 /// server whose process the kernel is still tearing down.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The locks on a data directory: each locked `LOCK_NAME` file, with the directory that contains
+/// The locks on a data directory: each locked `LOCK` file, with the directory that contains
 /// it. Dropping this releases them.
 #[derive(Debug, Default)]
 pub(in crate::server) struct DataDirLock(Vec<(PathBuf, File)>);

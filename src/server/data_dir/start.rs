@@ -1,5 +1,7 @@
 //! Drives the startup state machine until the replica can run: executes its file operations, sends
 //! its requests to other servers, and logs its events.
+//!
+//! A *seed* is a configured address at which the server looks for its cluster. A *forced recovery* makes a new cluster from this member's data, without a quorum of the old one.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -73,7 +75,9 @@ pub(in crate::server) fn start(
         drop(announcer);
 
         // The start needs replies from other servers to continue.
-        peers.tls.iter().for_each(|tls| tls.set_members(driver.startup.borrow().extra_addrs()));
+        if let Some(tls) = &peers.tls {
+            tls.set_members(driver.startup.borrow().extra_addrs());
+        }
         let replica_start = runtime::block_on(IoBackend::Epoll, async {
             let transport = PeerTransport::start(peers.clone(), Rc::clone(&driver) as _)
                 .map_err(NotStarted::failed)?;
@@ -103,7 +107,9 @@ impl StartupDriver {
         let mut startup = self.startup.borrow_mut();
         let replica_start =
             startup.advance(files, &|host| self.hosts.local_ips(host), self.now_ms());
-        std::iter::from_fn(|| startup.next_event()).for_each(|event| log_event(event, files));
+        while let Some(event) = startup.next_event() {
+            log_event(event, files);
+        }
         replica_start.map_err(NotStarted::Rejected)
     }
 
@@ -133,7 +139,9 @@ impl StartupDriver {
             }
 
             let requests = self.startup.borrow_mut().requests(&seeds, self.now_ms());
-            requests.into_iter().for_each(|(to, bytes)| transport.push_pull(to, bytes));
+            for (to, bytes) in requests {
+                transport.push_pull(to, bytes);
+            }
             AsyncTimer::new(Duration::from_millis(StartSequence::INTERVAL_MS)).await;
 
             let replica_start = self.advance(files)?;

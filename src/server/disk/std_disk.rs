@@ -1,8 +1,7 @@
 //! Reads a data directory with blocking calls, before any executor runs.
 //!
 //! After a crash, a start first waits for the old process's writes that the kernel still has in
-//! flight. The start needs no free disk space, and ignores a spare segment or a `log-end` file that
-//! it could not write later.
+//! flight. The start needs no free disk space. It ignores a spare (a file kept for use as the next log segment) or a `log-end` file that the server could not write later.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};

@@ -1,4 +1,4 @@
-//! The state and settings that all executors share.
+//! The state and settings that all executors (the server's single-threaded event loops) share.
 
 use std::sync::Arc;
 

@@ -14,9 +14,9 @@
 //!   removal, at this start or at an earlier one.
 //! - `"error":"cluster ID mismatch"`: the member has had no link, and for 5 s a restored cluster
 //!   has responded at the addresses of so many voters that the remaining ones are no majority.
-//! - `"level":"fatal"`: the server fails. It omits this text if it is fenced, if its forced
-//!   recovery is rejected, or if the directory has etcd's database, which may still have to be
-//!   imported.
+//! - `"level":"fatal"`: the server fails. It omits this text if it is fenced (a forced recovery has
+//!   replaced its cluster), if its own forced recovery is rejected, or if the directory has etcd's
+//!   database, which may still have to be imported.
 //!
 //! Reporting a mismatch makes the script delete the data, so only this server's own dials to its
 //! members count as evidence. An unknown server that dials in, or a seed in another cluster, proves
@@ -53,9 +53,7 @@ impl FirstContact {
         self.first_link.get_or_insert((peer, now_ms));
     }
 
-    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority`
-    /// returns whether the voters that satisfy a predicate are a majority. `taken` maps each member
-    /// at whose address a restored cluster keeps responding to that cluster.
+    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority` returns whether the voters that satisfy a predicate are a majority. `taken` has the members whose addresses are taken over: a cluster that was restored from a backup keeps responding there. Its values are the ids of those clusters.
     ///
     /// A server is in the wrong cluster if it has had no link with any member, and the voters whose
     /// addresses another cluster has not taken over are no majority.

@@ -1,4 +1,4 @@
-//! Carries messages between executors, in batches.
+//! Carries messages between executors (the server's single-threaded event loops), in batches.
 //!
 //! An executor collects its messages to each other executor, and sends them as one batch at the end
 //! of its event-loop iteration, because waking another core is the largest cost. The channels are

@@ -1,5 +1,4 @@
-//! Starts and runs the executors, each a single-threaded event loop. The first executor runs the
-//! replica. The others, the workers, serve client connections.
+//! Starts and runs the executors, each a single-threaded event loop. The first executor runs the replica (Raft, gossip and the store) and the service that handles client calls. The others, the workers, serve client connections, and each owns a shard: a part of the keys. The mesh carries the messages between executors.
 
 mod addresses;
 mod calls;
@@ -192,7 +191,9 @@ async fn run_replica(
             let taken = replica.taken_addresses(publisher.now_ms());
             let outcome =
                 contact.poll(replica.is_serving(), &taken, is_majority, publisher.now_ms());
-            outcome.into_iter().for_each(first_contact::ContactOutcome::log);
+            if let Some(outcome) = outcome {
+                outcome.log();
+            }
         }
         publisher.context.shared.recovery.poll(|| {
             publisher.has_input.raise();

@@ -1,5 +1,6 @@
-//! The driver of a worker, which is any executor but the first. A worker serves client connections,
-//! and owns one [`WorkerShard`] of the keys.
+//! Drives a worker: passes inputs to its [`WorkerShard`], and executes the shard's actions.
+//!
+//! A worker is any executor (single-threaded event loop) but the first, which runs the replica. It serves client connections, and owns one shard: a part of the keys. The mesh carries the messages between executors.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -41,6 +41,7 @@ pub fn log_memory_limit(setting: usize) {
     tracing::info!(max_memory_bytes, source, "the memory limit is {} MiB", max_memory_bytes >> 20);
 }
 
+/// Returns the effective memory limit in bytes, and a description of where it comes from.
 fn memory_limit(setting: usize) -> (usize, String) {
     if setting != 0 {
         return (setting, "the setting max-memory-bytes".to_owned());
@@ -49,8 +50,7 @@ fn memory_limit(setting: usize) -> (usize, String) {
     (bytes as usize / 4 * 3, format!("3/4 of {name} ({} MiB)", bytes >> 20))
 }
 
-/// Pins this thread to the `executor`th core of its affinity mask, if the mask has one core for
-/// each executor. Otherwise, as under a CPU quota, the kernel places the executors better.
+/// Pins this thread to the `executor`th core of its affinity mask, if the mask has exactly one core for each executor. Otherwise, as under a CPU quota, does nothing, because the kernel then schedules the executors better.
 pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
     let mask = sched_getaffinity(Pid::from_raw(0))?;
     let cores: Vec<_> =

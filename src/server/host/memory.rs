@@ -47,8 +47,7 @@ impl ResidentMemoryMonitor {
         }
         decay();
 
-        // The base memory of an empty server counts against the limit only up to an eighth of it,
-        // so that a small limit still leaves space for keys.
+        // Of the memory that an empty server uses (`BASE_BYTES`), count at most an eighth of the limit, so that a small limit still leaves space for keys.
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);

@@ -79,7 +79,7 @@ impl Metrics {
             false => &self.mokv_raft_reads_failed_total,
         };
         counters.with_label_values(&[<&str>::from(failure)]).inc();
-        if let Some(etcd) = self.etcd.as_ref().filter(|_| is_write) {
+        if is_write && let Some(etcd) = &self.etcd {
             etcd.etcd_server_proposals_failed_total.inc();
         }
     }
@@ -210,6 +210,7 @@ impl Metrics {
         }
     }
 
+    /// Updates the numbers of voters and learners. On the leader, also updates the failures tolerated and each follower's lag and time since its last response.
     fn observe_members(&self, raft: &RaftStatus<'_>, is_leader: bool, now_ms: u64) {
         let Configuration { voters, learners, members, .. } = raft.configuration;
         self.mokv_raft_members.with_label_values(&["voter"]).set(voters.len() as i64);

@@ -1,7 +1,6 @@
 //! Counts the clients' calls and measures their duration.
 //!
-//! Each executor counts without atomics, and adds its counts to the shared metrics 4 times per
-//! second.
+//! Each executor (a single-threaded event loop) counts without atomics. It *publishes* its counts 4 times per second, by adding them to the shared metrics.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -39,9 +38,9 @@ pub(in crate::server) struct RpcCounters {
     etcd_counts: Vec<Option<EtcdMethodCounters>>,
     /// The counter for `etcd_mvcc_range_total`. `None` if etcd's metrics are off.
     ranges: Option<LocalIntCounter>,
-    /// The bytes that were received and sent since the last publication.
+    /// The bytes received and the bytes sent, in that order, that are not yet added to the shared metrics.
     transferred_bytes: Cell<(u64, u64)>,
-    /// The net change in the number of calls in flight since the last publication.
+    /// The net change in the number of calls in flight that is not yet added to the shared metrics.
     in_flight: Cell<i64>,
     pipelined: LocalIntCounter,
     rejections: CapacityRejections,

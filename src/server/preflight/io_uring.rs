@@ -13,7 +13,7 @@ use crate::runtime;
 use crate::server::host::seccomp;
 
 pub(super) const NAME: &str = "io_uring";
-/// The first kernel with every operation that glommio needs.
+/// The major and minor version of the first Linux kernel with every operation that glommio needs.
 const NEEDED_KERNEL: (u32, u32) = (5, 8);
 
 pub(super) fn check() -> PreflightCheck {

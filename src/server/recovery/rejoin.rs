@@ -1,6 +1,6 @@
-//! Implements `mokv recover --rejoin`, which prepares a fenced or stopped member to join the
-//! cluster that has replaced its own. It checks that this cluster has a leader, and then
-//! quarantines the member's old files.
+//! Implements `mokv recover --rejoin`, which prepares a fenced or stopped member to join the cluster that has replaced its own, the *successor*. The command checks that the successor has a leader, and then *quarantines* the member's old files: it moves them to a separate folder.
+//!
+//! A member is *fenced* once it has detected that a forced recovery has replaced its cluster. It then stops at each start.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -95,7 +95,9 @@ fn find_successor(
     let peers = [&settings.member.start_join_addrs[..], &former.peers].concat();
     let (seeds, _) = names::resolve_seeds(&peers, &BTreeSet::new());
     let tls = settings.network.start_tls()?.peers;
-    tls.iter().for_each(|tls| tls.set_members(peers.clone()));
+    if let Some(tls) = &tls {
+        tls.set_members(peers.clone());
+    }
     let node = NodeId(random_u64().max(1));
     let config = PeerConfig {
         listeners: Vec::new(),
@@ -137,8 +139,7 @@ fn find_successor(
     })?
 }
 
-/// The results of completed push-pull exchanges: each peer's address with its reply, or `None`
-/// after a failure.
+/// The results of completed push-pull exchanges (one request and its reply on the peer port): each peer's address with its reply, or with `None` after a failure.
 #[derive(Default)]
 struct PushPullReplies(RefCell<Vec<(String, Option<Bytes>)>>);
 

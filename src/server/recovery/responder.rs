@@ -1,5 +1,7 @@
 //! The server's side of `mokv recover`: a dedicated thread that connects to the command's socket
 //! and handles its requests.
+//!
+//! A recovery forces a new cluster from this member's data. The command first asks for a *plan*, which the operator reads, and then sends an *order*. The server restarts to execute the order, and the command then asks for the *outcome*.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
@@ -68,6 +70,7 @@ struct RecoveryResponder {
 }
 
 impl RecoveryResponder {
+    /// Polls for the command's socket and serves each command, until the server drains.
     fn run(self) {
         let socket = self.running.data_dir.join(SOCKET);
         let mut was_refused = false;
