@@ -111,7 +111,7 @@ impl DiskReader for StdDisk {
     }
 }
 
-/// Opens an existing file with the access that a [`runtime::File`](crate::runtime::File) needs.
+/// Opens an existing file with the access that a [`DirectFile`](crate::runtime::DirectFile) needs.
 pub(super) fn open_to_write(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(path)
 }
@@ -133,7 +133,7 @@ pub(super) fn is_unusable(error: &io::Error) -> bool {
     is_access_error(error) || error.kind() == io::ErrorKind::NotFound
 }
 
-/// Returns whether `file` is still locked by a [`runtime::File`](crate::runtime::File). The kernel
+/// Returns whether `file` is still locked by a [`DirectFile`](crate::runtime::DirectFile). The kernel
 /// keeps that lock until the last in-flight write has completed.
 fn is_open_for_writes(file: &File) -> io::Result<bool> {
     match file.try_lock() {
