@@ -1,8 +1,7 @@
 //! Reads a data directory with blocking calls, before any executor runs.
 //!
 //! After a crash, a start first waits for the old process's writes that the kernel still has in
-//! flight. The start needs no free disk space, and ignores a spare segment or a `log-end` file that
-//! it could not write later.
+//! flight. The start needs no free disk space. It ignores a spare (a file kept for use as the next log segment) or a `log-end` file that the server could not write later.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -112,7 +111,7 @@ impl DiskReader for StdDisk {
     }
 }
 
-/// Opens an existing file with the access that a [`runtime::File`](crate::runtime::File) needs.
+/// Opens an existing file with the access that a [`DirectFile`](crate::runtime::DirectFile) needs.
 pub(super) fn open_to_write(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(path)
 }
@@ -134,7 +133,7 @@ pub(super) fn is_unusable(error: &io::Error) -> bool {
     is_access_error(error) || error.kind() == io::ErrorKind::NotFound
 }
 
-/// Returns whether `file` is still locked by a [`runtime::File`](crate::runtime::File). The kernel
+/// Returns whether `file` is still locked by a [`DirectFile`](crate::runtime::DirectFile). The kernel
 /// keeps that lock until the last in-flight write has completed.
 fn is_open_for_writes(file: &File) -> io::Result<bool> {
     match file.try_lock() {
