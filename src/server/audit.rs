@@ -1,8 +1,10 @@
 //! Appends the lines of the audit log (`--audit-log`) to its file, on a dedicated thread.
 //!
-//! Lines wait for the thread in a spool: a queue of limited size, which drops and counts the lines that do not fit. The thread writes a line with the count of dropped lines in their place.
+//! Lines wait for the thread in a spool: a queue of limited size, which drops and counts the lines
+//! that do not fit. The thread writes a line with the count of dropped lines in their place.
 //!
-//! Before each write, the thread checks whether the path still names the open file, so log rotation needs no signal.
+//! Before each write, the thread checks whether the path still names the open file, so log rotation
+//! needs no signal.
 //!
 //! The file always ends with a complete line. Space is reserved before each write, and a partial
 //! line left by a failed write or a crash is truncated. If truncation is impossible, as with a

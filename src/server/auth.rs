@@ -12,7 +12,8 @@ use tokio::sync::oneshot;
 use super::host::seccomp;
 use crate::service::{AuthJob, AuthJobResult, ClientService};
 
-/// The nice increment of the bcrypt threads. A bcrypt thread that shares a core with a busy executor (a thread that serves clients) gets a quarter of that core's time.
+/// The nice increment of the bcrypt threads. A bcrypt thread that shares a core with a busy
+/// executor (a thread that serves clients) gets a quarter of that core's time.
 const NICENESS: i32 = 5;
 
 /// The thread pool that runs bcrypt. The service submits at most one job per thread at a time.
@@ -30,7 +31,9 @@ impl BcryptPool {
     pub(super) fn start(thread_count: usize) -> io::Result<BcryptPool> {
         let (sender, jobs) = mpsc::channel::<(AuthJob, oneshot::Sender<AuthJobResult>)>();
         let jobs = Arc::new(Mutex::new(jobs));
-        // Hardened systemd units usually forbid `nice` with a seccomp filter. Testing whether the call is allowed would leave a SIGSYS in the kernel log at each start, so `nice` is skipped under any seccomp filter of systemd.
+        // Hardened systemd units usually forbid `nice` with a seccomp filter. Testing whether the
+        // call is allowed would leave a SIGSYS in the kernel log at each start, so `nice` is
+        // skipped under any seccomp filter of systemd.
         let may_renice = !seccomp::may_kill();
         for jobs in std::iter::repeat_n(jobs, thread_count) {
             thread::Builder::new().name("mokv-bcrypt".to_owned()).spawn(move || {

@@ -28,7 +28,8 @@ const MAX_FAILED_KEYS_JSON_BYTES: usize = 8 << 10;
 #[derive(Clone)]
 pub(super) struct CallLog {
     member: String,
-    /// Whether lines of the server log show keys ([`ServerSettings::log_keys`]). If `None`, only the line for a compacted watch does.
+    /// Whether lines of the server log show keys ([`ServerSettings::log_keys`]). If `None`, only
+    /// the line for a compacted watch does.
     log_keys: Option<bool>,
 }
 

@@ -223,7 +223,8 @@ fn log_step_down(reason: StepDownReason) {
     }
 }
 
-/// Logs why this member now sends its clients to the other members or, for `None`, that it no longer does.
+/// Logs why this member now sends its clients to the other members or, for `None`, that it no
+/// longer does.
 fn log_call_rejection(rejection_reason: Option<NotReadyReason>) {
     let Some(reason) = rejection_reason else { return info!("no longer sending clients away") };
     let advice = match reason {
@@ -253,7 +254,8 @@ fn log_disk_speed(took_ms: Option<u64>) {
     }
 }
 
-/// Logs a slow link, given as its delay in milliseconds and its peer. `None` means that all links are fast again.
+/// Logs a slow link, given as its delay in milliseconds and its peer. `None` means that all links
+/// are fast again.
 fn log_link_speed(link: Option<(u64, NodeId)>) {
     match link {
         Some((took_ms, peer)) => warn!(%peer, took_ms, "slow link to a peer; check the network"),
@@ -261,7 +263,8 @@ fn log_link_speed(link: Option<(u64, NodeId)>) {
     }
 }
 
-/// Logs how far the clock of `peer` is ahead of this server's or, for `None`, that the clocks agree again.
+/// Logs how far the clock of `peer` is ahead of this server's or, for `None`, that the clocks agree
+/// again.
 fn log_clock_skew(peer: &str, ahead_ms: Option<i64>) {
     let Some(ahead_ms) = ahead_ms else { return info!(peer, "the clock of a peer agrees again") };
     warn!(peer, ahead_ms, "clock skew: tokens may expire early or late; synchronize the clocks");

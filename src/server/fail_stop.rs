@@ -28,7 +28,8 @@ pub(super) fn disk_failed(error: &dyn Display) -> ! {
     logging::exit(EXIT_DISK_FAILED);
 }
 
-/// Ends the process because its store differs from that of a majority, and it cannot heal (replace its data with a copy from the other members).
+/// Ends the process because its store differs from that of a majority, and it cannot heal (replace
+/// its data with a copy from the other members).
 pub(super) fn store_diverged(error: &str) -> ! {
     tracing::error!(
         error,

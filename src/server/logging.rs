@@ -62,7 +62,8 @@ pub(super) fn suppress_fatal_line() {
     LOGS_FATAL.store(false, Ordering::Relaxed);
 }
 
-/// Flushes the log and ends the process. A code from 1 to 127 may add a `fatal` line that refers to the lines above it, so the caller must log the error first.
+/// Flushes the log and ends the process. A code from 1 to 127 may add a `fatal` line that refers to
+/// the lines above it, so the caller must log the error first.
 pub fn exit(code: i32) -> ! {
     if (1..128).contains(&code) {
         log_fatal(&format_args!("exit code {code}; the lines above have the cause"));

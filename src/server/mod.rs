@@ -8,7 +8,9 @@
 //!  +-----------------------------------------+     +------------------------------+
 //! ```
 //!
-//! An executor is a single-threaded event loop. With only one executor, no request crosses cores. The replica is the state machine of Raft, gossip and the store. The service owns the replica and handles client calls, and the driver does the I/O for both.
+//! An executor is a single-threaded event loop. With only one executor, no request crosses cores.
+//! The replica is the state machine of Raft, gossip and the store. The service owns the replica and
+//! handles client calls, and the driver does the I/O for both.
 
 mod audit;
 mod auth;
@@ -237,7 +239,8 @@ fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     error.to_string().into()
 }
 
-/// Completes a shutdown. Moves the data of a removed server aside, into a quarantine directory. Restarts the process if the server must rejoin, or if `mokv recover` has requested a restart.
+/// Completes a shutdown. Moves the data of a removed server aside, into a quarantine directory.
+/// Restarts the process if the server must rejoin, or if `mokv recover` has requested a restart.
 fn complete_shutdown(
     files: &mut StdFiles,
     member_dir: MemberDir,
@@ -340,7 +343,8 @@ fn advertise_free_port(settings: &mut ServerSettings, listeners: &ResolvedListen
     }
 }
 
-/// Logs a warning if other machines can reach the data in plaintext, and another if peers need not use the configured TLS.
+/// Logs a warning if other machines can reach the data in plaintext, and another if peers need not
+/// use the configured TLS.
 fn warn_of_plaintext(
     settings: &ServerSettings,
     listeners: &ResolvedListeners,

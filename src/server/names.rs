@@ -1,4 +1,5 @@
-//! Resolves the DNS names in the settings: the server's own name, and those of its seeds (the addresses at which it looks for its cluster).
+//! Resolves the DNS names in the settings: the server's own name, and those of its seeds (the
+//! addresses at which it looks for its cluster).
 //!
 //! A server waits for its own name to resolve only if it needs that to choose its listen addresses.
 //! Its peers resolve the advertised name themselves.

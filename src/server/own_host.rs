@@ -1,7 +1,9 @@
 //! Chooses the addresses at which a server listens for the host of `bind-addr`, and follows their
 //! changes.
 //!
-//! A *private* address is a loopback, link-local or private-range address, and any other is *public*. The *primary* address is the one at which the server must be able to bind every port. The *seeds* are the addresses at which the server looks for its cluster.
+//! A *private* address is a loopback, link-local or private-range address, and any other is
+//! *public*. The *primary* address is the one at which the server must be able to bind every port.
+//! The *seeds* are the addresses at which the server looks for its cluster.
 //!
 //! | an address of the name | the server |
 //! |---|---|
@@ -220,9 +222,11 @@ impl OwnHost {
         }
     }
 
-    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` succeeds if this machine has the address that it is called with.
+    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` succeeds if
+    /// this machine has the address that it is called with.
     fn update(&mut self, probe: impl Fn(IpAddr) -> io::Result<()>) {
-        // Only `AddrNotAvailable` means that the address is gone. `probe` binds a socket, so it also fails for lack of file descriptors or ports.
+        // Only `AddrNotAvailable` means that the address is gone. `probe` binds a socket, so it
+        // also fails for lack of file descriptors or ports.
         let is_gone =
             |ip| probe(ip).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         self.listening.retain(|ip| !is_gone(*ip));

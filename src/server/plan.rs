@@ -1,4 +1,5 @@
-//! Prepares a server before any executor (event loop) runs: its identity, configuration and recovered data.
+//! Prepares a server before any executor (event loop) runs: its identity, configuration and
+//! recovered data.
 //!
 //! ```text
 //!   lock ──> observe and decide (`PendingStart::decide`) ──> checks ──> act (`prepare`) ──> `ServerPlan`
@@ -164,7 +165,9 @@ fn log_address_override(name: &str, configured: &PeerSettings) {
     }
 }
 
-/// Logs any quarantined data (data that earlier servers have set aside). In a data directory of etcd, also copies the guard file into etcd's separate WAL directory, so that etcd cannot start with that directory.
+/// Logs any quarantined data (data that earlier servers have set aside). In a data directory of
+/// etcd, also copies the guard file into etcd's separate WAL directory, so that etcd cannot start
+/// with that directory.
 fn report_and_guard_files(files: &StdFiles, member_dir: MemberDir) {
     if let Some(copies) = data_dir::describe_quarantine(files, member_dir) {
         tracing::info!(copies, "the data directory has quarantined data");

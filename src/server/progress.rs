@@ -1,6 +1,7 @@
 //! Logs the progress of a start, an import or a catch-up that takes long.
 //!
-//! In this file, *catch-up* covers all of these: the work from reading or importing the data to applying the log.
+//! In this file, *catch-up* covers all of these: the work from reading or importing the data to
+//! applying the log.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -21,7 +22,8 @@ static LOG_TIMER: Mutex<ProgressLogTimer> = Mutex::new(ProgressLogTimer(None));
 struct ProgressLogTimer(Option<Instant>);
 
 impl ProgressLogTimer {
-    /// Returns whether a progress line is due at `now`, and if so restarts the interval. Starts the timer if it is not running.
+    /// Returns whether a progress line is due at `now`, and if so restarts the interval. Starts the
+    /// timer if it is not running.
     fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = now >= *self.0.get_or_insert(now) + INTERVAL;
         if is_due {

@@ -23,7 +23,8 @@ pub const MAX_NODE_NAME_BYTES: usize = 64;
 const MAX_ADDR_BYTES: usize = 255;
 /// The maximum number of seed addresses. One seed that responds is enough to join.
 const MAX_JOIN_ADDRS: usize = 64;
-/// The maximum number of executors (single-threaded event loops), which the setting `shards` chooses.
+/// The maximum number of executors (single-threaded event loops), which the setting `shards`
+/// chooses.
 const MAX_SHARDS: usize = 256;
 /// By default, at most one executor runs for each this many bytes of the memory limit, because each
 /// executor has its own memory budgets.

@@ -1,6 +1,8 @@
-//! The state that the executors share with each other, and with the threads for signals, health probes and `mokv recover`.
+//! The state that the executors share with each other, and with the threads for signals, health
+//! probes and `mokv recover`.
 //!
-//! An executor is a single-threaded event loop. The first one runs the replica: Raft, gossip and the store.
+//! An executor is a single-threaded event loop. The first one runs the replica: Raft, gossip and
+//! the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, mpsc};

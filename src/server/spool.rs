@@ -1,4 +1,5 @@
-//! Implements the spool: a bounded queue of log lines, between the code that logs and the thread that writes the lines.
+//! Implements the spool: a bounded queue of log lines, between the code that logs and the thread
+//! that writes the lines.
 //!
 //! The destination may be closed, full, slow or stuck. None of that may stop or delay the server,
 //! so lines that do not fit in the queue or cannot be written are dropped and counted.

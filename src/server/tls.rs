@@ -95,7 +95,8 @@ impl TlsContexts {
 /// with them.
 struct CertificateReloader {
     contexts: TlsContexts,
-    /// True if the server has started with a certificate that peers would reject, as the only member of a cluster may. Such a certificate then does not count as a `problem`.
+    /// True if the server has started with a certificate that peers would reject, as the only
+    /// member of a cluster may. Such a certificate then does not count as a `problem`.
     tolerates_rejection: bool,
     /// The error of the last reload, kept so that the same error is logged only once.
     error: Option<String>,

@@ -162,8 +162,8 @@ pub struct PeerInfo {
     /// not replace another member that now has its name.
     #[prost(bool, tag = "12")]
     pub is_rejoining: bool,
-    /// The node ids of servers that this server does not expect in the cluster, and therefore
-    /// rejects as its leader.
+    /// The node ids of the servers that this member, as the leader, keeps out of the cluster
+    /// because no administrator has named them.
     #[prost(fixed64, repeated, tag = "13")]
     pub rejected_servers: Vec<u64>,
 }

@@ -51,7 +51,8 @@ impl<W: Write> BackupVerifier<'_, W> {
         }
     }
 
-    /// Passes the next `bytes` of the backup to the verifier for its format, once that format is known.
+    /// Passes the next `bytes` of the backup to the verifier for its format, once that format is
+    /// known.
     fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.state {
             VerifierState::DetectingFormat(front) if front.len() + bytes.len() < BLOCK_BYTES => {

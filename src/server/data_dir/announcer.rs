@@ -1,4 +1,6 @@
-//! Answers other servers on the peer port while this server writes and loads its data for a forced recovery, which makes a new cluster from one member's data. The reply reports that the recovery is in progress here.
+//! Answers other servers on the peer port while this server writes and loads its data for a forced
+//! recovery, which makes a new cluster from one member's data. The reply reports that the recovery
+//! is in progress here.
 
 use std::io;
 use std::rc::Rc;

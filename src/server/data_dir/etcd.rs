@@ -1,7 +1,9 @@
 //! Inspects the files that etcd or `etcdutl` has left in a data directory, so that a start can
 //! decide whether to import them.
 //!
-//! A database is *frozen* if it has the alarm that `mokv migrate freeze` raises to stop etcd's writes. The *guard file* is a file that mökv puts into etcd's WAL directory to keep etcd from starting there again.
+//! A database is *frozen* if it has the alarm that `mokv migrate freeze` raises to stop etcd's
+//! writes. The *guard file* is a file that mökv puts into etcd's WAL directory to keep etcd from
+//! starting there again.
 
 use std::fs::{DirEntry, File};
 use std::io::{self, BufReader, Read};
@@ -40,12 +42,8 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     // Every start of etcd appends to its last WAL file, so the checksum of that file shows whether
     // etcd has run again.
     let outer_log = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
-    let log_checksum = logs
-        .last()
-        .or(outer_log.as_ref())
-        .map(|path| checksum(path))
-        .transpose()?
-        .unwrap_or(0);
+    let log_checksum =
+        logs.last().or(outer_log.as_ref()).map(|path| checksum(path)).transpose()?.unwrap_or(0);
     let is_restored = database.exists() && restored_member_id(dir, wal_dir).is_some();
     let fingerprint = data_checksum << 32 | log_checksum;
 

@@ -1,6 +1,10 @@
 //! Keeps a second process out of a data directory.
 //!
-//! A server holds a lock (flock) on the file `LOCK` in its member directory, which has the member's files: either the data directory itself or its subdirectory `member/mokv`. The kernel releases the lock however the process ends. The file contains the process id, but only for error messages and operators. If the top of the data directory has a `LOCK` file too, it is also locked, which protects a member while it moves from there to `member/mokv`.
+//! A server holds a lock (flock) on the file `LOCK` in its member directory, which has the member's
+//! files: either the data directory itself or its subdirectory `member/mokv`. The kernel releases
+//! the lock however the process ends. The file contains the process id, but only for error messages
+//! and operators. If the top of the data directory has a `LOCK` file too, it is also locked, which
+//! protects a member while it moves from there to `member/mokv`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

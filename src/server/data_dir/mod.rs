@@ -54,7 +54,8 @@ pub fn was_member(dir: &Path) -> bool {
         .is_ok_and(|state| state.is_former_member)
 }
 
-/// Returns whether the member in `dir` is fenced: it must not start, because a forced recovery has replaced its cluster.
+/// Returns whether the member in `dir` is fenced: it must not start, because a forced recovery has
+/// replaced its cluster.
 pub(super) fn is_fenced(dir: &Path) -> bool {
     DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).is_ok_and(|state| state.is_fenced())
 }

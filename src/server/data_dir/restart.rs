@@ -1,4 +1,6 @@
-//! Restarts the server within its own process, by `exec`: to heal (replace corrupt data with a copy from the cluster), to rejoin its cluster, to run a forced recovery, or because its cluster has changed.
+//! Restarts the server within its own process, by `exec`: to heal (replace corrupt data with a copy
+//! from the cluster), to rejoin its cluster, to run a forced recovery, or because its cluster has
+//! changed.
 //!
 //! All these changes thus go through the normal startup code. The restart needs no supervisor, and
 //! discards any corrupt memory. Its reason is passed to the new program in environment variables.
@@ -26,7 +28,8 @@ const FINDING_ENV: &str = "_MOKV_FINDING";
 /// The environment variable for a restart to rejoin. It has the process id, the cluster id, and a
 /// line for each seed.
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
-/// The environment variable with the process id and a line for each quarantine directory (data that the server has set aside) to delete once the server has rejoined.
+/// The environment variable with the process id and a line for each quarantine directory (data that
+/// the server has set aside) to delete once the server has rejoined.
 const QUARANTINES_ENV: &str = "_MOKV_ARCHIVES";
 /// The environment variable with the process id and the recovery that `mokv recover` has requested,
 /// in JSON.
@@ -141,7 +144,9 @@ pub(in crate::server) fn restart_to_recover(order: &RecoveryOrder) {
     exec([(RECOVERY_ENV, serde_json::to_string(order).expect("these are plain values"))]);
 }
 
-/// Replaces the process with a new run of the same command line. Of the restart variables, the new program gets only `variables` and the one for the connections that stay open. Logs the error and returns if the `exec` fails.
+/// Replaces the process with a new run of the same command line. Of the restart variables, the new
+/// program gets only `variables` and the one for the connections that stay open. Logs the error and
+/// returns if the `exec` fails.
 fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
     logging::flush();
     runtime::unpin();

@@ -57,7 +57,9 @@ pub(super) fn import(
     let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
     let mut target = RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
     let (own_id, etcd_id, origin) = if let Some(own_id) = etcd::restored_member_id(dir, wal_dir) {
-        // Compute the origin (the hash that identifies the backup) before setting `bump`, which raises the revision. All members must get the same origin, even if only some of their clocks are far enough ahead to raise the revision.
+        // Compute the origin (the hash that identifies the backup) before setting `bump`, which
+        // raises the revision. All members must get the same origin, even if only some of their
+        // clocks are far enough ahead to raise the revision.
         let origin = verified.origin(&target);
         target.bump = verified.bump_after_etcdutl(machine::unix_ms());
         (own_id, 0, origin)

@@ -1,7 +1,8 @@
 //! Drives the startup state machine until the replica can run: executes its file operations, sends
 //! its requests to other servers, and logs its events.
 //!
-//! A *seed* is a configured address at which the server looks for its cluster. A *forced recovery* makes a new cluster from this member's data, without a quorum of the old one.
+//! A *seed* is a configured address at which the server looks for its cluster. A *forced recovery*
+//! makes a new cluster from this member's data, without a quorum of the old one.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

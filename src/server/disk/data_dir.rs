@@ -1,4 +1,5 @@
-//! Executes [`DiskOp`]s, the file operations of the `storage` module, asynchronously on an executor (a single-threaded event loop).
+//! Executes [`DiskOp`]s, the file operations of the `storage` module, asynchronously on an executor
+//! (a single-threaded event loop).
 //!
 //! Writes to a deleted file succeed, although a restart would not find the data. The server
 //! therefore checks twice per second that its files still exist, and stops if one is gone.
@@ -37,7 +38,9 @@ const FREE_PAUSE_FACTOR: u32 = 4;
 /// The maximum pause after freeing a chunk. It is short because the space may be needed soon.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The minimum size of one write of zeros when a new file is preallocated. Under light load, a log append waits behind at most this much. That wait must be short even on a very slow disk. Otherwise the log would mistake it for a slow flush, and widen its write window in response.
+/// The minimum size of one write of zeros when a new file is preallocated. Under light load, a log
+/// append waits behind at most this much. That wait must be short even on a very slow disk.
+/// Otherwise the log would mistake it for a slow flush, and widen its write window in response.
 const MIN_ZEROS_BYTES: u64 = 64 << 10;
 /// The maximum size of one write of zeros when a new file is preallocated.
 const MAX_ZEROS_BYTES: u64 = 4 << 20;
@@ -97,7 +100,9 @@ impl AsyncDisk {
         let files: Vec<_> = self.needed.borrow().iter().map(expected).collect();
         let dir = self.dir.clone();
 
-        // Put the placeholder `Some(0)` into the cache, to detect ops that complete during the measurement. Such an op resets the cache to `None`, and the measured size, which may be outdated, is then not cached.
+        // Put the placeholder `Some(0)` into the cache, to detect ops that complete during the
+        // measurement. Such an op resets the cache to `None`, and the measured size, which may be
+        // outdated, is then not cached.
         let known_bytes = self.data_bytes.replace(Some(0));
         let measure = move || {
             let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
@@ -219,7 +224,8 @@ impl AsyncDisk {
         runtime::unblock(|| dirs.into_iter().try_for_each(remove)).await
     }
 
-    /// Creates or replaces `file`, and fills it with `len_bytes` of zeros. Removes it again if the zeros cannot be written.
+    /// Creates or replaces `file`, and fills it with `len_bytes` of zeros. Removes it again if the
+    /// zeros cannot be written.
     async fn create(&self, file: FileName, len_bytes: u64) -> io::Result<()> {
         let path = self.path(file);
         // Check the free space first. Filling the disk could prevent the next snapshot, which is
@@ -312,7 +318,9 @@ impl AsyncDisk {
         let removed = runtime::unblock(unlink).await;
         self.forget(&[file]);
 
-        // Failing to remove an old snapshot or a spare (a file kept for use as the next log segment) only wastes space, so it is not fatal. An operator may have made the file immutable as a backup.
+        // Failing to remove an old snapshot or a spare (a file kept for use as the next log
+        // segment) only wastes space, so it is not fatal. An operator may have made the file
+        // immutable as a backup.
         let may_stay = matches!(file, FileName::Snapshot(_) | FileName::Spare(_));
         match removed.map_err(failed("remove", &path)) {
             Ok(Some(open)) => self.removed.send(open).expect("the thread outlasts the disk"),

@@ -1,7 +1,8 @@
 //! Reads a data directory with blocking calls, before any executor runs.
 //!
 //! After a crash, a start first waits for the old process's writes that the kernel still has in
-//! flight. The start needs no free disk space. It ignores a spare (a file kept for use as the next log segment) or a `log-end` file that the server could not write later.
+//! flight. The start needs no free disk space. It ignores a spare (a file kept for use as the next
+//! log segment) or a `log-end` file that the server could not write later.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -133,8 +134,8 @@ pub(super) fn is_unusable(error: &io::Error) -> bool {
     is_access_error(error) || error.kind() == io::ErrorKind::NotFound
 }
 
-/// Returns whether `file` is still locked by a [`DirectFile`](crate::runtime::DirectFile). The kernel
-/// keeps that lock until the last in-flight write has completed.
+/// Returns whether `file` is still locked by a [`DirectFile`](crate::runtime::DirectFile). The
+/// kernel keeps that lock until the last in-flight write has completed.
 fn is_open_for_writes(file: &File) -> io::Result<bool> {
     match file.try_lock() {
         Ok(()) => file.unlock().map(|()| false),

@@ -34,7 +34,9 @@ pub(super) async fn warn_if_leaderless(driver: Rc<ReplicaDriver>) {
     }
 }
 
-/// Passes the addresses of the seeds, the members and the entries of the member list (which may be reserved for servers that have not joined yet) to `tls`. `tls` accepts a peer's wildcard certificate if it covers one of these hosts.
+/// Passes the addresses of the seeds, the members and the entries of the member list (which may be
+/// reserved for servers that have not joined yet) to `tls`. `tls` accepts a peer's wildcard
+/// certificate if it covers one of these hosts.
 pub(super) fn trust_members(driver: &ReplicaDriver, tls: &TlsContext, seeds: &[String]) {
     let replica = driver.replica();
     let configuration = replica.raft().configuration();

@@ -1,7 +1,8 @@
 //! Passes client calls between the service on the first executor and the connections on all
 //! executors, and executes the service's actions.
 //!
-//! An executor is a single-threaded event loop. The service is the state machine that handles client calls. It does no I/O itself, and returns actions instead.
+//! An executor is a single-threaded event loop. The service is the state machine that handles
+//! client calls. It does no I/O itself, and returns actions instead.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Serves the client connections of one executor (a single-threaded event loop). One acceptor accepts all connections of the server, and assigns each to an executor.
+//! Serves the client connections of one executor (a single-threaded event loop). One acceptor
+//! accepts all connections of the server, and assigns each to an executor.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,8 +1,14 @@
-//! Connects the service and its replica to real I/O: passes inputs to them, and executes their actions on the disk and the peer links.
+//! Connects the service and its replica to real I/O: passes inputs to them, and executes their
+//! actions on the disk and the peer links.
 //!
-//! The *replica* is the state machine of Raft, gossip and the store. The *service* owns it, and handles client calls. Both run on the first *executor*, a single-threaded event loop. Any other executors are *workers*, which serve client connections, and the *mesh* carries the messages between executors.
+//! The *replica* is the state machine of Raft, gossip and the store. The *service* owns it, and
+//! handles client calls. Both run on the first *executor*, a single-threaded event loop. Any other
+//! executors are *workers*, which serve client connections, and the *mesh* carries the messages
+//! between executors.
 //!
-//! To *heal*, a server restarts, moves its corrupt files to a *quarantine* directory, and copies the data from its peers. A server is *fenced*, and must not run, once a forced recovery has replaced its cluster.
+//! To *heal*, a server restarts, moves its corrupt files to a *quarantine* directory, and copies
+//! the data from its peers. A server is *fenced*, and must not run, once a forced recovery has
+//! replaced its cluster.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -199,7 +205,9 @@ impl ReplicaDriver {
         }
     }
 
-    /// Yields between two steps of a large command, so that calls from the workers (the other executors) can be served. Each such call passes through three tasks on this executor. Without this pause, each of the three would wait for another step.
+    /// Yields between two steps of a large command, so that calls from the workers (the other
+    /// executors) can be served. Each such call passes through three tasks on this executor.
+    /// Without this pause, each of the three would wait for another step.
     async fn yield_to_workers(&self) {
         if self.replica().store().is_paused() && !self.mesh.layout().workers().is_empty() {
             // The first yield picks up the workers' messages. The second lasts until the woken
@@ -222,7 +230,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Waits for an input or the replica's next deadline. `deadline_timer` caches a deadline in milliseconds with its timer, because the deadline usually stays the same across many inputs.
+    /// Waits for an input or the replica's next deadline. `deadline_timer` caches a deadline in
+    /// milliseconds with its timer, because the deadline usually stays the same across many inputs.
     async fn wait(&self, deadline_timer: &mut Option<(u64, AsyncTimer)>) {
         let deadline_ms = self.service.borrow().next_deadline_ms();
         let wait_ms = deadline_ms.saturating_sub(self.now_ms());
@@ -237,7 +246,9 @@ impl ReplicaDriver {
         or(self.has_input.wait(), timer).await;
     }
 
-    /// Stops the replica, and waits until it has no pending requests and is not the leader. Before that, waits until the `Lock` and `Campaign` calls that the shutdown has ended have removed their keys, which would otherwise block other clients.
+    /// Stops the replica, and waits until it has no pending requests and is not the leader. Before
+    /// that, waits until the `Lock` and `Campaign` calls that the shutdown has ended have removed
+    /// their keys, which would otherwise block other clients.
     pub(super) async fn stop(&self) {
         while self.service.borrow().is_withdrawing(self.now_ms()) {
             AsyncTimer::new(DRAIN_INTERVAL).await;

@@ -53,7 +53,10 @@ impl FirstContact {
         self.first_link.get_or_insert((peer, now_ms));
     }
 
-    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority` returns whether the voters that satisfy a predicate are a majority. `taken` has the members whose addresses are taken over: a cluster that was restored from a backup keeps responding there. Its values are the ids of those clusters.
+    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority`
+    /// returns whether the voters that satisfy a predicate are a majority. `taken` has the members
+    /// whose addresses are taken over: a cluster that was restored from a backup keeps responding
+    /// there. Its values are the ids of those clusters.
     ///
     /// A server is in the wrong cluster if it has had no link with any member, and the voters whose
     /// addresses another cluster has not taken over are no majority.

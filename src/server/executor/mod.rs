@@ -1,4 +1,7 @@
-//! Starts and runs the executors, each a single-threaded event loop. The first executor runs the replica (Raft, gossip and the store) and the service that handles client calls. The others, the workers, serve client connections, and each owns a shard: a part of the keys. The mesh carries the messages between executors.
+//! Starts and runs the executors, each a single-threaded event loop. The first executor runs the
+//! replica (Raft, gossip and the store) and the service that handles client calls. The others, the
+//! workers, serve client connections, and each owns a shard: a part of the keys. The mesh carries
+//! the messages between executors.
 
 mod addresses;
 mod calls;

@@ -1,6 +1,8 @@
 //! Drives a worker: passes inputs to its [`WorkerShard`], and executes the shard's actions.
 //!
-//! A worker is any executor (single-threaded event loop) but the first, which runs the replica. It serves client connections, and owns one shard: a part of the keys. The mesh carries the messages between executors.
+//! A worker is any executor (single-threaded event loop) but the first, which runs the replica. It
+//! serves client connections, and owns one shard: a part of the keys. The mesh carries the messages
+//! between executors.
 
 use std::cell::RefCell;
 use std::rc::Rc;

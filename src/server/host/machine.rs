@@ -50,7 +50,9 @@ fn memory_limit(setting: usize) -> (usize, String) {
     (bytes as usize / 4 * 3, format!("3/4 of {name} ({} MiB)", bytes >> 20))
 }
 
-/// Pins this thread to the `executor`th core of its affinity mask, if the mask has exactly one core for each executor. Otherwise, as under a CPU quota, does nothing, because the kernel then schedules the executors better.
+/// Pins this thread to the `executor`th core of its affinity mask, if the mask has exactly one core
+/// for each executor. Otherwise, as under a CPU quota, does nothing, because the kernel then
+/// schedules the executors better.
 pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
     let mask = sched_getaffinity(Pid::from_raw(0))?;
     let cores: Vec<_> =

@@ -47,7 +47,8 @@ impl ResidentMemoryMonitor {
         }
         decay();
 
-        // Of the memory that an empty server uses (`BASE_BYTES`), count at most an eighth of the limit, so that a small limit still leaves space for keys.
+        // Of the memory that an empty server uses (`BASE_BYTES`), count at most an eighth of the
+        // limit, so that a small limit still leaves space for keys.
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);

@@ -36,7 +36,8 @@ pub(crate) fn max_connections(wanted: usize, executors: usize) -> usize {
     connections.min(wanted)
 }
 
-/// Returns how many client connections fit into a limit of `files` descriptors, after the server's own reserve. The result is at least 1.
+/// Returns how many client connections fit into a limit of `files` descriptors, after the server's
+/// own reserve. The result is at least 1.
 fn connections_within(files: usize, executors: usize) -> usize {
     let needed = SERVER_FILES + EXECUTOR_FILES * executors.max(MAX_DEFAULT_EXECUTORS);
     files.saturating_sub(needed.max(LARGE_RESERVE_FILES.min(files / 8))).max(1)

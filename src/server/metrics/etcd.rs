@@ -12,7 +12,8 @@ use crate::replica::{Replica, ServerRole};
 use crate::service::{ApiFamily, CallId, CallShape, ClientService, ETCD_VERSION, Method};
 use crate::types::{NodeId, Term};
 
-/// The mökv metrics that are also exported under an etcd name, as pairs of mökv's name and etcd's name. They are copied at each scrape.
+/// The mökv metrics that are also exported under an etcd name, as pairs of mökv's name and etcd's
+/// name. They are copied at each scrape.
 pub(super) const COPIES: [(&str, &str); 17] = [
     ("mokv_raft_has_leader", "etcd_server_has_leader"),
     ("mokv_raft_leader_changes_total", "etcd_server_leader_changes_seen_total"),
@@ -138,7 +139,8 @@ pub(in crate::server) struct PeerCounts {
     /// The sequence number of the last gossip probe whose round trip was recorded, so that none is
     /// recorded twice.
     probe: Option<u32>,
-    /// The term of the last heartbeat to the peer, and the time in milliseconds at which it was sent.
+    /// The term of the last heartbeat to the peer, and the time in milliseconds at which it was
+    /// sent.
     last_heartbeat: Option<(Term, u64)>,
     late_heartbeats: u64,
 }

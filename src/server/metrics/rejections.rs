@@ -52,7 +52,8 @@ impl CapacityRejections {
     }
 }
 
-/// Returns the value of the metric's label `cause` for `error`, or `None` if the error is not a lack of capacity.
+/// Returns the value of the metric's label `cause` for `error`, or `None` if the error is not a
+/// lack of capacity.
 fn cause(error: &Error) -> Option<&'static str> {
     match error {
         Error::Overloaded(cause) => Some(cause.into()),

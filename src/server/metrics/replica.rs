@@ -210,7 +210,8 @@ impl Metrics {
         }
     }
 
-    /// Updates the numbers of voters and learners. On the leader, also updates the failures tolerated and each follower's lag and time since its last response.
+    /// Updates the numbers of voters and learners. On the leader, also updates the failures
+    /// tolerated and each follower's lag and time since its last response.
     fn observe_members(&self, raft: &RaftStatus<'_>, is_leader: bool, now_ms: u64) {
         let Configuration { voters, learners, members, .. } = raft.configuration;
         self.mokv_raft_members.with_label_values(&["voter"]).set(voters.len() as i64);

@@ -1,6 +1,7 @@
 //! Counts the clients' calls and measures their duration.
 //!
-//! Each executor (a single-threaded event loop) counts without atomics. It *publishes* its counts 4 times per second, by adding them to the shared metrics.
+//! Each executor (a single-threaded event loop) counts without atomics. It *publishes* its counts 4
+//! times per second, by adding them to the shared metrics.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ pub(in crate::server) struct RpcCounters {
     etcd_counts: Vec<Option<EtcdMethodCounters>>,
     /// The counter for `etcd_mvcc_range_total`. `None` if etcd's metrics are off.
     ranges: Option<LocalIntCounter>,
-    /// The bytes received and the bytes sent, in that order, that are not yet added to the shared metrics.
+    /// The bytes received and the bytes sent, in that order, that are not yet added to the shared
+    /// metrics.
     transferred_bytes: Cell<(u64, u64)>,
     /// The net change in the number of calls in flight that is not yet added to the shared metrics.
     in_flight: Cell<i64>,

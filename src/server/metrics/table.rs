@@ -79,8 +79,9 @@ metrics! {
     /// All metrics of this server.
     Metrics {
         data_dir: PathBuf,
-        /// Held while the gauges are updated or read: a scrape shows them at one moment. It has the quotas
-        /// that they show.
+        /// Locked while the gauges are updated and while a scrape reads them, so that a scrape
+        /// never sees a partial update. The vector holds the usage of each quota as last exported,
+        /// so that an update sets only the gauges that have changed.
         gauges: Mutex<Vec<crate::store::QuotaUse>>,
         etcd: Option<EtcdMetrics>,
     }

@@ -38,7 +38,8 @@ pub(super) fn check_formats(dir: &Path) -> PreflightCheck {
     })
 }
 
-/// Reports the format versions of the files in the existing directory `dir`. Verifies the files only if no server holds the directory's lock.
+/// Reports the format versions of the files in the existing directory `dir`. Verifies the files
+/// only if no server holds the directory's lock.
 fn describe(dir: &Path) -> Result<PreflightCheck, RecoveryError> {
     let disk = StdDisk::new(&data_dir::member_dir_of(dir));
     let names = file_versions(&disk)?.into_iter().map(|(file, version)| match file {

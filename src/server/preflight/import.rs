@@ -51,7 +51,8 @@ pub(super) fn check(
     }
 }
 
-/// Measures what an import needs under a memory limit of `limit` bytes, by converting etcd's database without writing the result.
+/// Measures what an import needs under a memory limit of `limit` bytes, by converting etcd's
+/// database without writing the result.
 fn scan(
     files: &StdFiles,
     start_options: &StartOptions,
@@ -69,7 +70,8 @@ fn scan(
     Ok(ImportRequirements { disk_bytes: import_bytes(bytes, listed, start_options), memory_bytes })
 }
 
-/// Returns the checks of the disk space and of the memory, in that order. Too little disk space is a failure, whereas a memory `limit` below the recommended size is only a warning.
+/// Returns the checks of the disk space and of the memory, in that order. Too little disk space is
+/// a failure, whereas a memory `limit` below the recommended size is only a warning.
 fn check_requirements(
     needs: &ImportRequirements,
     free_bytes: u64,

@@ -112,7 +112,8 @@ pub(super) fn check_data(
         .collect()
 }
 
-/// Returns the warning for a member whose files are at the top of the data directory `dir`, although its settings prefer `member/mokv`.
+/// Returns the warning for a member whose files are at the top of the data directory `dir`,
+/// although its settings prefer `member/mokv`.
 fn check_layout(dir: &str) -> PreflightCheck {
     PreflightCheck::warn(
         "layout",

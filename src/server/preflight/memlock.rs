@@ -1,4 +1,5 @@
-//! Checks that the process may lock as much memory as glommio requires for the io_uring rings of its executors (single-threaded event loops).
+//! Checks that the process may lock as much memory as glommio requires for the io_uring rings of
+//! its executors (single-threaded event loops).
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -43,7 +43,9 @@ pub(super) fn check_address(
     }
 }
 
-/// Checks the addresses that the server has chosen to listen on for `host`. Fails if the server must not start with them. Warns if other machines may not reach them, or if some addresses of `host` are left out.
+/// Checks the addresses that the server has chosen to listen on for `host`. Fails if the server
+/// must not start with them. Warns if other machines may not reach them, or if some addresses of
+/// `host` are left out.
 fn check_own_host(host: &str, own: &OwnHost) -> PreflightCheck {
     let ips = format_ips(&own.listening);
     if let Some((cause, fix)) = own.start_error() {

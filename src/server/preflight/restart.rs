@@ -70,7 +70,8 @@ pub(super) fn run_beside_member(settings: &ServerSettings) -> Vec<PreflightCheck
     checks
 }
 
-/// Verifies the data files. If they are corrupt, the member must not restart. Without a leader it cannot copy the data from its cluster, so its memory may have the last intact copy.
+/// Verifies the data files. If they are corrupt, the member must not restart. Without a leader it
+/// cannot copy the data from its cluster, so its memory may have the last intact copy.
 fn check_files(settings: &ServerSettings) -> Result<(), String> {
     // Retry once, because a snapshot that completes during the verification removes files.
     let verify = || data_format::verify(&settings.data_dir).map(drop);

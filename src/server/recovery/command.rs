@@ -1,7 +1,8 @@
 //! The command's side of `mokv recover`: creates the socket in the data directory, and sends
 //! requests to the server that connects to it.
 //!
-//! A recovery forces a new cluster from one member's data, after the loss of a majority. The other members of the old cluster are then *fenced*: they stop once they detect the new cluster.
+//! A recovery forces a new cluster from one member's data, after the loss of a majority. The other
+//! members of the old cluster are then *fenced*: they stop once they detect the new cluster.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -130,7 +131,9 @@ impl RecoverySocket {
         Ok(socket)
     }
 
-    /// Returns the message for a server that does not respond: `default_message`, unless the member is fenced (a recovered cluster has replaced its own). A fenced member stops at each start, so the usual advice to retry would not help.
+    /// Returns the message for a server that does not respond: `default_message`, unless the member
+    /// is fenced (a recovered cluster has replaced its own). A fenced member stops at each start,
+    /// so the usual advice to retry would not help.
     fn explain(&self, default_message: &'static str) -> &'static str {
         if self.path.parent().is_some_and(is_fenced) { FENCED } else { default_message }
     }

@@ -15,7 +15,10 @@
 //! server executes the order only if the command is still waiting. Otherwise it would force a new
 //! cluster at a time that the operator has not chosen.
 //!
-//! The command is authorized by its access to the data directory. A recovery is not offered on any port, for two reasons. A member that has restarted without a leader cannot authenticate users. And any client of a partitioned member could force a new cluster there, which would fence the healthy majority: its members would stop once they detect the new cluster.
+//! The command is authorized by its access to the data directory. A recovery is not offered on any
+//! port, for two reasons. A member that has restarted without a leader cannot authenticate users.
+//! And any client of a partitioned member could force a new cluster there, which would fence the
+//! healthy majority: its members would stop once they detect the new cluster.
 //!
 //! The command creates the socket, not the server, so the data directory has no socket at other
 //! times. Many programs that copy directories fail on a socket.

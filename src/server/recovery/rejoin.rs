@@ -1,6 +1,9 @@
-//! Implements `mokv recover --rejoin`, which prepares a fenced or stopped member to join the cluster that has replaced its own, the *successor*. The command checks that the successor has a leader, and then *quarantines* the member's old files: it moves them to a separate folder.
+//! Implements `mokv recover --rejoin`, which prepares a fenced or stopped member to join the
+//! cluster that has replaced its own, the *successor*. The command checks that the successor has a
+//! leader, and then *quarantines* the member's old files: it moves them to a separate folder.
 //!
-//! A member is *fenced* once it has detected that a forced recovery has replaced its cluster. It then stops at each start.
+//! A member is *fenced* once it has detected that a forced recovery has replaced its cluster. It
+//! then stops at each start.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -139,7 +142,8 @@ fn find_successor(
     })?
 }
 
-/// The results of completed push-pull exchanges (one request and its reply on the peer port): each peer's address with its reply, or with `None` after a failure.
+/// The results of completed push-pull exchanges (one request and its reply on the peer port): each
+/// peer's address with its reply, or with `None` after a failure.
 #[derive(Default)]
 struct PushPullReplies(RefCell<Vec<(String, Option<Bytes>)>>);
 

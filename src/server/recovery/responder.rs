@@ -1,7 +1,9 @@
 //! The server's side of `mokv recover`: a dedicated thread that connects to the command's socket
 //! and handles its requests.
 //!
-//! A recovery forces a new cluster from this member's data. The command first asks for a *plan*, which the operator reads, and then sends an *order*. The server restarts to execute the order, and the command then asks for the *outcome*.
+//! A recovery forces a new cluster from this member's data. The command first asks for a *plan*,
+//! which the operator reads, and then sends an *order*. The server restarts to execute the order,
+//! and the command then asks for the *outcome*.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
