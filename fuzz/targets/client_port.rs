@@ -38,7 +38,7 @@ async fn run(started: Sender<SocketAddr>) {
         StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
     started.send(listener.addr().as_ip().expect("it is bound")).expect("the fuzzer waits");
     let limits = ClientLimits::new(MEMORY_BYTES, 1);
-    let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());
+    let solo = RefCell::new(SoloCluster::new(limits, MEMORY_BYTES).ready());
     let member = Rc::new(Member { solo, router: OutputRouter::new(0) });
     let listeners = vec![(listener, ListenerServices::api(ListenerScheme::Plaintext))];
     let mut acceptor = ClientAcceptor::new(limits.max_connections, Vec::new());
@@ -50,7 +50,7 @@ async fn run(started: Sender<SocketAddr>) {
 
 /// The real service, on a single-member cluster without a disk.
 struct Member {
-    solo: RefCell<Solo>,
+    solo: RefCell<SoloCluster>,
     router: OutputRouter,
 }
 

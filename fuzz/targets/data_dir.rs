@@ -24,7 +24,7 @@ const CLUSTER: ClusterId = ClusterId(7);
 #[derive(Arbitrary, Debug)]
 enum Corruption<'a> {
     Overwritten { file: u8, offset: u16, bytes: &'a [u8] },
-    Cut { file: u8, len_bytes: u16 },
+    Truncated { file: u8, len_bytes: u16 },
     Lost { file: u8 },
 }
 
