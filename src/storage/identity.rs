@@ -18,11 +18,11 @@ use crate::types::{ClusterId, NodeId, PaxosBallot};
 /// stored in the same field.
 const BALLOT_BIT: u64 = 1 << 63;
 
-/// The bootstrap promise in the identity record of a server that has no cluster yet.
+/// The Paxos promise that a server has made while the servers agree on how to bootstrap a cluster. It is stored with the node id until the server has a cluster, so that it survives a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StoredPromise {
     Ballot(PaxosBallot),
-    /// A promise in the format of release 0.3.0. It is preserved unchanged, but has no effect.
+    /// The two numbers that release 0.3.0 stored in place of a Paxos ballot. They are written back unchanged, and are otherwise ignored.
     LegacyPledge([u64; 2]),
 }
 
@@ -49,7 +49,7 @@ impl ServerIdentity {
     }
 
     pub(super) fn decode(payload: &[u8]) -> Option<ServerIdentity> {
-        // The payload holds the two ids, and optionally the two numbers of a promise.
+        // The payload holds the node id and the cluster id in 16 bytes. A server without a cluster may append 16 more for the Paxos ballot that it has promised.
         if !matches!(payload.len(), 16 | 32) {
             return None;
         }

@@ -252,7 +252,7 @@ pub fn salvage(
         }
     }
 
-    // Report the entries that are known to have existed but are not saved.
+    // Intact log blocks and the names of corrupt snapshots show how far the log once reached. Report the entries up to there that the salvaged data lacks.
     let highest_index = runs
         .iter()
         .map(IntactRun::last)

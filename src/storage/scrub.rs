@@ -47,8 +47,7 @@ enum ScrubTarget {
         record: usize,
         /// The offset of the copy in that file.
         offset: u64,
-        /// The record's sequence number when the pass began. The copy is skipped if the record has
-        /// been updated since.
+        /// The number of updates that the file had received when this verification pass began. If it was updated since, the copy is skipped, because the bytes that were read may be outdated.
         sequence: u64,
     },
     /// The newest snapshot, which is verified up to `offset`.
@@ -64,7 +63,7 @@ enum ScrubTarget {
 /// verified, and which record copies need repair.
 #[derive(Debug)]
 pub(super) struct ScrubState {
-    /// The number of durable updates of the identity and of the hard state, in that order.
+    /// The number of completed updates of the identity file and of the hard state file, in that order. A verification pass compares them with the updates issued so far, and skips a file that is being rewritten.
     sequences: [u64; 2],
     /// The segment and the offset at which the durable log ends.
     log_end: (SegmentId, u64),

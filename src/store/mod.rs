@@ -113,6 +113,7 @@ use work_meter::WorkMeter;
 /// quotas.
 #[derive(Debug)]
 pub struct Store {
+    /// The version of the rules by which commands are applied. An `Upgrade` command raises it on all members at the same log position.
     format: StoreFormat,
     /// The last complete revision. If a command is only partly applied, the versions that it has
     /// written so far have the next revision.
@@ -125,24 +126,26 @@ pub struct Store {
     /// The newest versions in key order. Unset while a recovering store
     /// [postpones](Store::defer_sorted_index) building the index until all keys are loaded.
     sorted_index: OnceCell<SortedIndex>,
+    /// The progress of building `sorted_index`, while that is under way.
     index_builder: RefCell<Option<IndexBuilder>>,
-    /// True if `defer_sorted_index` must not drop the sorted index, because the index was needed or
-    /// was already dropped once since the store was cleared.
+    /// True once `require_sorted_index` was called, or `defer_sorted_index` has dropped the sorted index to speed up recovery. The index is then not dropped again until the store is cleared, because each drop costs a full sort.
     keeps_index: bool,
     /// The number of keys that remain in each paginated list, so that its next page need not count
     /// them again.
     page_counts: RefCell<PageCountCache>,
-    /// Every put and delete in revision order. The queue is complete from `first_event` on.
+    /// Every put and delete in revision order, for watches. None is missing from revision `first_event()` on. Older ones are compacted, and stay only until they are freed.
     events: BlockDeque<Version, EventIndex>,
+    /// Tracks the compacted revision, and the readers that keep older history from being freed.
     retention: HistoryRetention,
+    /// Key ranges that cover the deletes that were compacted and freed. They let a watch resume from a compacted revision if none of its keys was deleted since.
     delete_summary: DeleteSummary,
     leases: LeaseTable,
     auth: AuthStore,
-    /// The revision of the last put.
+    /// The revision of the last put. It shows without a scan that all later revisions have only deletes.
     last_put: Revision,
+    /// The command that used up its work budget and is only partly applied, if any. It must be resumed to completion before another command begins.
     paused: Option<PausedCommand>,
-    /// Counts the work done, which decides when commands and reads pause. See
-    /// [`work`](Store::work).
+    /// A running count of the store's effort, in visited keys. A long command or read pauses when the count reaches a limit that the caller gives, so that it does not block the thread. See [`work`](Store::work).
     work: WorkMeter,
     /// True while a snapshot is being loaded, and the store holds only a part of it.
     is_loading: bool,
@@ -306,8 +309,7 @@ impl Store {
         Store { changes: is_enabled.then(PublishedChanges::default), ..self }
     }
 
-    /// Sets how many key ranges a new store uses to summarize its compacted deletes. The simulator
-    /// uses a small number, so that short runs reach it.
+    /// Sets the maximum number of key ranges in which a new store remembers its compacted deletes, for watches that resume from a compacted revision. At the maximum, ranges are merged. The simulator uses a small number, so that short runs exercise that merging.
     #[must_use]
     pub fn with_summary_ranges(self, max_ranges: usize) -> Store {
         Store { delete_summary: DeleteSummary::new(max_ranges, self.delete_summary.floor), ..self }
@@ -366,8 +368,7 @@ impl Store {
             Command::Quota(quota) => return self.begin_quota(quota, pause_at),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
-            // A compaction without a user is the leader's automatic one. A client's request also
-            // erases the names of deleted keys from the summary of compacted deletes.
+            // A compaction without a user is the leader's automatic one, after which the store still remembers roughly which keys were deleted, so that watches can resume. A client's compaction erases those key names too, because they may be secret.
             Command::Compact(revision) if user.is_none() => self.compact(revision),
             Command::Compact(revision) => self.compact_on_request(revision),
             Command::Set { .. } | Command::SetAsUser { .. } => {
@@ -483,7 +484,7 @@ impl Store {
     }
 
     fn continue_txn(&mut self, mut txn: RunningTxn, pause_at: u64) -> Option<ApplyOutcome> {
-        // If the sorted index is being built, the transaction waits until that is done.
+        // After a recovery, the sorted index that range operations need may still be under construction. Finish building it before the transaction runs.
         let result = if self.advance_sort(pause_at) {
             txn.advance(self, pause_at).transpose()
         } else {
@@ -524,12 +525,11 @@ impl Store {
         self.finish(Err(error.into()))
     }
 
-    /// Completes a command: samples the size of the history, and returns the outcome with the
-    /// current revision.
+    /// Completes a command, and returns its outcome with the current revision. Also records the size of the history at this revision, from which automatic compaction chooses how far to compact.
     fn finish(&mut self, result: Result<CommandEffect, StoreError>) -> ApplyOutcome {
         debug_assert!(self.paused.is_none(), "a paused command cannot finish");
 
-        // The first format has no history, so every revision is compacted at once.
+        // In the store format of release 0.1, past revisions cannot be read, so every revision counts as compacted at once.
         if self.format == StoreFormat::FIRST {
             self.retention.compacted = self.revision;
         }
@@ -548,15 +548,14 @@ impl Store {
         } else if self.format > StoreFormat::FIRST {
             return CommandEffect::Unchanged;
         }
-        // In the first format, deleting a missing key also takes a revision.
+        // In the store format of release 0.1, even deleting a missing key advances the revision.
         self.revision = next;
         CommandEffect::Changed
     }
 
-    /// Switches to a later format. The first format does not replicate history: members that
-    /// replayed the log have the recent changes, while members that loaded a snapshot have only the
-    /// keys. When leaving it, the history therefore starts at a new revision, which is the same on
-    /// all members.
+    /// Switches to a later store format, the version of the rules for applying commands.
+    ///
+    /// Snapshots in `StoreFormat::FIRST` have no history, so members that replayed the log know past changes that members that loaded a snapshot do not. An upgrade from that format therefore advances the revision and starts the history there, which makes it the same on all members.
     fn upgrade(&mut self, format: StoreFormat) {
         if self.format == StoreFormat::FIRST && format > StoreFormat::FIRST {
             let is_new = self.revision == Revision(0);
@@ -591,13 +590,11 @@ impl Store {
         Ok(CommandEffect::Unchanged)
     }
 
-    /// Compacts at a client's request. Unlike an automatic compaction, this also erases the summary
-    /// of the deletes up to `revision`, which contains the names of the deleted keys. Without that
-    /// summary, watches from before `revision` cannot resume, and are cancelled as in etcd.
+    /// Compacts at a client's request. After an automatic compaction, the store still remembers roughly which keys were deleted, so that a watch on other keys can resume from a compacted revision. This function also erases those key names up to `revision`, because they may be secret. Watches from before `revision` are then cancelled, as in etcd.
     fn compact_on_request(&mut self, revision: Revision) -> Result<CommandEffect, StoreError> {
         let result = self.compact(revision);
 
-        // The first write has revision 2, so there are no names to erase before it.
+        // Erase the names of deleted keys even if the request failed because `revision` was already compacted. Nothing was deleted before revision 2, which is that of the first write.
         if (Revision(2)..=self.compacted()).contains(&revision) {
             self.erase_deleted_key_names(revision);
         }
@@ -697,9 +694,7 @@ impl Store {
             .sum()
     }
 
-    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted
-    /// revision. Deletes at the compacted revision itself are excluded, because a member may have
-    /// [discarded](Store::discard_trailing_deletes) them.
+    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision. The simulator uses it to check that members agree. Deletes at the compacted revision itself are excluded, because a member that is short of space may have [freed them early](Store::discard_trailing_deletes).
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
         let start = self.history_start();

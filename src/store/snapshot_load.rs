@@ -13,8 +13,7 @@ use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{AuthSnapshotPart, HistoryStart, Revision, SnapshotSection, StoreFormat};
 
-/// A placeholder for the first revision that the summary of compacted deletes covers (its floor).
-/// It is in effect while a snapshot is loading and has not supplied a summary.
+/// Stored in `delete_summary.floor` when a snapshot begins to load. The snapshot's summary of compacted deletes overwrites it, so `finish_load` can tell whether the snapshot had one.
 const NO_SUMMARY: Revision = Revision(u64::MAX);
 
 impl Store {
@@ -53,7 +52,7 @@ impl Store {
         }
     }
 
-    /// Appends a loaded version to the event queue, unless it is older than the compacted revision.
+    /// Appends a loaded version to the queue of puts and deletes that watches read, unless it is older than the compacted revision, before which that queue holds nothing.
     fn load_event(&mut self, version: &Version) {
         if self.format == StoreFormat::FIRST || version.revision() < self.retention.compacted {
             return;
@@ -83,14 +82,12 @@ impl Store {
         }
     }
 
-    /// Completes the loading of a snapshot. Derives from the events that it contained at which
-    /// revisions watches may start.
+    /// Completes the loading of a snapshot. Determines the first revision at which a watch may start, which depends on the puts and deletes that the snapshot contained.
     pub fn finish_load(&mut self) {
         self.is_loading = false;
         self.retention.events_since_trim = 0;
 
-        // The member that wrote the snapshot may have discarded the events of the compacted
-        // revision. Watches must then start after that revision.
+        // A watch may normally start at the compacted revision. But if that revision had only deletes, the member that wrote the snapshot may have left them out. Watches must then start after it.
         let has_events =
             self.events.get(0).is_some_and(|first| first.revision() == self.retention.compacted);
         if !has_events && self.retention.compacted > Revision(1) {
@@ -101,11 +98,7 @@ impl Store {
         self.retention.last_released = self.retention.compacted;
         self.retention.sample_size(self.revision);
 
-        // Set the floor, the revision from which all deletes are known. If the snapshot had no
-        // summary of compacted deletes, only the deletes among its events are known, so the floor
-        // is the first event. A summary brings its own floor. That is at most one past the
-        // compacted revision, which is the case if a client's compaction erased the names of the
-        // keys deleted there.
+        // A watch can resume from a compacted revision only if all deletes since then are known. `floor` is the first such revision. If the snapshot had no summary of compacted deletes, only the deletes among its events are known. Otherwise the summary states its own floor, which may be at most one past the compacted revision.
         let has_summary = self.delete_summary.floor != NO_SUMMARY;
         let max_floor = if has_summary { self.compacted().next() } else { self.first_event() };
         self.delete_summary.floor = self.delete_summary.floor.min(max_floor);

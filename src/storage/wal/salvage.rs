@@ -90,8 +90,7 @@ impl IntactRun {
         Index(self.base.unwrap_or_default().0 + self.entries.len() as u64)
     }
 
-    /// Adds a block's entries to the run, where they replace any entries after `block_base`. A
-    /// restart block empties the run instead. Returns false if the block would leave a gap.
+    /// Adds the entries of an intact block to this sequence, where they replace any entries after index `block_base`. A restart block, which states that the log continues after a snapshot, empties the sequence instead. Returns false if entries between the sequence and the block are missing.
     pub(super) fn apply(&mut self, block_base: Index, content: BlockContent) -> bool {
         match content {
             BlockContent::Restart => {

@@ -68,18 +68,15 @@ impl SegmentId {
     }
 }
 
-/// Returns the segment version for a log that contains an upgrade to `format`.
+/// Returns the version to write in a segment's header once the log contains an entry that upgrades the store to `format`.
 ///
-/// Each format beyond [`PACKED_FORMAT`] has its own version, although the layout is the same. A
-/// release rejects a log that contains an upgrade to an unknown format, even an uncommitted one.
-/// The version in the header lets the server's status report which releases can still open the log.
+/// Each store format beyond [`PACKED_FORMAT`] has its own version, although the segment's layout is the same. A release cannot open a log that contains an upgrade to a format that it does not know, even an uncommitted one. With the version in the header, the server's status can report which releases can still open the log.
 pub(super) const fn version_for(format: StoreFormat) -> u32 {
     PACKED_VERSION + format.0.saturating_sub(PACKED_FORMAT.0) as u32
 }
 
 impl SegmentHeader {
-    /// Returns the store format that a release must support to read this segment, if the version is
-    /// above [`PACKED_VERSION`].
+    /// Returns the store format (the version of the replicated data) that a release must support to read this segment. Returns `None` for segment versions up to [`PACKED_VERSION`], which do not identify a format.
     pub(super) fn format(&self) -> Option<StoreFormat> {
         let formats_beyond = self.version.saturating_sub(PACKED_VERSION) as u8;
         (formats_beyond > 0).then_some(StoreFormat(PACKED_FORMAT.0 + formats_beyond))

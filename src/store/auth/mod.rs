@@ -200,8 +200,7 @@ impl AuthStore {
             auth.check_root_user().map_err(|error| format!("auth is on, but {error}"))?;
         }
 
-        // Snapshots omit the auth state while its version is 0. So raise the version if etcd's
-        // state was ever changed, even if it has no users.
+        // `version` counts the changes to users and roles, and snapshots omit them all while it is 0. Raise it if the imported etcd database ever changed its access control, even if it has no users, so that the imported state is not lost.
         auth.header.version += u64::from(revision > 1 || !auth.roles.is_empty());
         auth.header.is_enabled = is_enabled;
         auth.header.revision = revision;
@@ -279,12 +278,9 @@ impl AuthStore {
         (!token_key.is_empty()).then_some((token_key, *token_key_version))
     }
 
-    /// Returns the first auth revision at which the user is known to have had its current password.
+    /// Returns the first auth revision (etcd's counter of changes to users and roles) at which the user is known to have had its current password.
     ///
-    /// A user's id is the auth version at which its password was set. Since the token key was set,
-    /// every change has raised both the version and the revision by one, so a version can be
-    /// converted to a revision. The result is exact for passwords set after the key. For older
-    /// passwords it is the revision of the key, and without a key it is the current revision.
+    /// It is derived from the user's id, which is the value of the internal change counter `version` when the password was set. Since the key that signs tokens was set, every change has raised both counters by one, so one converts to the other. The result is exact for passwords set after that key. For older passwords it is the revision at which the key was set, and without a key it is the current revision.
     #[must_use]
     pub fn password_revision(&self, user: UserId) -> u64 {
         let since = self.token_key().map_or(self.version(), |(_, since)| since.max(user.0));

@@ -42,27 +42,21 @@ const MAX_KEY_BYTES: usize = 800 << 10;
 #[derive(Debug)]
 pub(in crate::store) struct DeleteSummary {
     max_ranges: usize,
-    /// The summary covers all freed deletes at or after this revision, and says nothing about
-    /// earlier ones.
+    /// The first revision whose deletes the summary covers. Nothing is known about earlier deletes, so a watch cannot resume from a compacted revision below this one.
     pub(in crate::store) floor: Revision,
     ranges: Vec<DeletedRange>,
     /// The length of the prefix of `ranges` that is sorted and disjoint. The remaining ranges were
     /// added since the last merge.
     sorted_len: usize,
     key_bytes: usize,
-    /// The length of the shortest common prefix among the pairs of ranges that the last merge
-    /// joined. If a new key shares at least this many bytes with the last range, `add` extends that
-    /// range instead of creating one.
+    /// When the summary is full, adjacent key ranges with long common prefixes are joined. This is the shortest such prefix in the last join. If a deleted key shares at least this many bytes with the last range, `add` extends that range at once, because the two would probably be joined later anyway.
     join_prefix_len: usize,
 }
 
 impl Store {
-    /// Removes the names of keys deleted at or before the compacted `revision` from the summary of
-    /// deletes, and prevents them from being added later.
+    /// Removes the names of keys deleted at or before the compacted `revision` from the summary of deletes, the list of key ranges that outlives a compaction, and prevents them from being added later. The names may be secret, so a compaction that a client requests must erase them.
     pub(in crate::store) fn erase_deleted_key_names(&mut self, revision: Revision) {
-        // etcd's Go client resumes a watch that has had no events at the revision at which it was
-        // created, which may be `revision`. If no key was deleted at `revision`, it has no names to
-        // erase. Keep it covered by the summary then, so that such a watch can still resume.
+        // If no key was deleted at `revision` itself, that revision has no names to erase, so the summary can keep covering it. That lets a watch still resume at `revision`, which matters because etcd's Go client resumes a watch that has had no events at the revision at which it was created.
         let has_no_delete =
             revision == self.first_event() && !self.events_at(revision).any(Version::is_deleted);
         self.delete_summary.raise_floor(if has_no_delete { revision } else { revision.next() });
@@ -70,10 +64,7 @@ impl Store {
 
     /// Returns the first revision whose events are included in a snapshot or a backup.
     ///
-    /// The store keeps the events of the compacted revision, because a watch may start there. If a
-    /// client requested that compaction and all of those events are deletes, a snapshot omits them,
-    /// so that it does not contain the deleted names. It cannot omit only some events of a
-    /// revision, because the loading member would treat the rest as complete.
+    /// That is normally the compacted revision, because a watch may start there. But a compaction that a client requests must erase the names of deleted keys. After one, the compacted revision is omitted if all of its events are deletes. If it also has puts, it is included whole, because a member that loads the snapshot would take a part of a revision for all of it.
     pub(in crate::store) fn first_snapshot_event(&self) -> Revision {
         let first = self.first_event();
         let is_erased = self.delete_summary.floor > first
@@ -99,10 +90,7 @@ impl DeleteSummary {
         *self = DeleteSummary::new(self.max_ranges, floor);
     }
 
-    /// Drops the deletes before revision `floor`, so that their keys' names are erased. A range of
-    /// several keys may have such a name as its first or last key. All of those ranges are
-    /// therefore dropped too, and the floor (the first revision covered) rises above their
-    /// revisions.
+    /// Forgets the deletes before revision `floor`, to erase the names of the deleted keys. A range of several keys records only its latest revision, so its first or last key may be such a name. All ranges of several keys are therefore dropped too, and the summary then covers only the revisions after theirs.
     fn raise_floor(&mut self, floor: Revision) {
         if floor <= self.floor {
             return;
@@ -198,8 +186,7 @@ impl DeleteSummary {
         self.merge();
     }
 
-    /// Sorts the ranges, and joins adjacent ones until a third of the capacity is free, both in
-    /// ranges and in key bytes.
+    /// Sorts the ranges of deleted keys, and joins adjacent ones until their number and the size of their keys are at most two thirds of the limits. The free third lets many deletes be added before the next merge.
     fn merge(&mut self) {
         self.ranges.sort_by(|one, other| one.first.cmp(&other.first));
         self.ranges.dedup_by(|next, range| *next.first <= *last_key(range) && join(range, next));
@@ -224,8 +211,7 @@ impl DeleteSummary {
         });
         let gaps = Vec::from_iter(gaps);
 
-        // A gap sorts lower the longer its common prefix is. Find the `count`-th lowest gap, and
-        // close all gaps up to it.
+        // `gaps` has one element per pair of adjacent ranges, and the pairs with the longest common prefixes sort first. Find the `count`-th pair in that order, and join it and all pairs before it.
         let widest @ (Reverse(prefix_len), _) = *gaps.clone().select_nth_unstable(last).1;
         let mut gaps = gaps.into_iter();
         self.ranges.dedup_by(|next, range| {

@@ -37,7 +37,7 @@ enum KeySearchPhase {
 }
 
 impl LeaseKeySearch {
-    /// Returns the view that keeps the versions at the search's revision from being freed.
+    /// Returns the handle that keeps the search's revision readable despite compactions. The caller must close it when the search ends.
     #[must_use]
     pub fn view(&self) -> &StoreView {
         &self.view
@@ -80,8 +80,7 @@ impl Store {
         }
     }
 
-    /// Continues a search, visiting up to `max_keys` index entries and up to `max_keys` events.
-    /// Returns whether the search is complete, or `None` if the store has cancelled its view.
+    /// Continues to collect the keys of a lease. One call visits up to `max_keys` keys that are attached now, and up to `max_keys` later puts and deletes, which reveal keys that have changed since the search began. Returns whether the search is complete, or `None` if the store has cancelled it, for example to free memory.
     pub fn advance_lease_search(
         &self,
         search: &mut LeaseKeySearch,

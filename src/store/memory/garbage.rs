@@ -24,7 +24,7 @@ pub struct StoreGarbage {
     pub(in crate::store) index_builder: Option<Box<IndexBuilder>>,
     pub(in crate::store) leases: LeaseTable,
     pub(in crate::store) events: BlockDeque<Version, EventIndex>,
-    /// The versions that were kept for snapshots and backups that were running.
+    /// The compacted versions that were set aside for the snapshots and backups that clearing the store has cancelled.
     pub(in crate::store) abandoned: Vec<PinnedVersions>,
 }
 

@@ -20,8 +20,7 @@ pub struct RangeScan {
     /// The revision to read at. With `None`, each step reads the revision that is current at that
     /// step.
     pub revision: Option<Revision>,
-    /// The maximum number of times that the visitor reads each byte of a key. The scan uses it to
-    /// estimate the visitor's work, and so to pause in time.
+    /// The maximum number of times that the `visit` callback reads each byte of a key. The scan estimates the callback's cost from it, so that one step stays within its work limit even with long keys.
     pub passes: usize,
 }
 

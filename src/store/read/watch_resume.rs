@@ -23,12 +23,11 @@ use crate::types::Revision;
 #[derive(Debug)]
 pub struct ResumeCheck {
     start: Revision,
-    /// The compacted revision when the check began. If the store is compacted further meanwhile,
-    /// the watch may need another check.
+    /// The store's compacted revision when the search for missed events began. The result is valid only up to this revision, so after a further compaction the watch may need another search.
     compacted: Revision,
-    /// The first key that was not visited, if the check has paused.
+    /// The key of the watched range at which the search for missed events continues, if it has run out of work budget.
     next: Option<Box<[u8]>>,
-    /// A matching put at exactly the start revision, which can still be delivered.
+    /// A put of a watched key at exactly the watch's start revision. It does not count as missed, because its version is still stored and can be sent to the client.
     put: Option<Version>,
 }
 
@@ -37,9 +36,9 @@ pub struct ResumeCheck {
 pub enum ResumeOutcome {
     /// The watch may have missed an event, and must be cancelled as compacted.
     Missed,
-    /// The watch has missed nothing, and continues at revision `next`.
+    /// No watched key changed in the compacted revisions that the watch skips, so the watch continues at revision `next`.
     At {
-        /// The first revision that the check has not covered.
+        /// The revision after the compacted ones that were searched for missed events.
         next: Revision,
         /// A put at the watch's start revision, which must be sent first. etcd's Go client resumes
         /// a watch that has had no events at the revision at which it was created, and that
@@ -49,9 +48,7 @@ pub enum ResumeOutcome {
 }
 
 impl Store {
-    /// Begins to check whether a watch can start at the compacted revision `start`. Returns `None`
-    /// if it cannot, because a client requested that compaction, or the deletes since `start` are
-    /// unknown.
+    /// Begins to check whether a watch from revision `start`, which is already compacted, would miss any event. Returns `None` if that cannot be determined, because the store no longer knows which keys were deleted since `start`. That is so after a compaction that a client requested, for example.
     #[must_use]
     pub fn begin_resume_check(&self, start: Revision) -> Option<ResumeCheck> {
         let compacted = self.compacted();
@@ -83,8 +80,7 @@ impl Store {
         outcome
     }
 
-    /// Returns whether the stored versions in the watched range show no missed event, or `None` if
-    /// the check paused.
+    /// Returns whether the stored versions of the watched keys show no change that the watch would miss between its start and the compacted revision. Returns `None` if the store's work counter reached `pause_at` first; the caller then yields and calls again.
     fn check_keys(
         &self,
         check: &mut ResumeCheck,
@@ -115,9 +111,7 @@ impl Store {
         check.next.is_none().then_some(missed_nothing)
     }
 
-    /// Returns whether a key has no version between the watch's start and the compacted revision.
-    /// One put at exactly the start is allowed if it can still be delivered, and is saved in
-    /// `check`.
+    /// Returns whether the watch misses no change of the key of `newest`, because the key has no version between the watch's start and the compacted revision. One put at exactly the start is allowed if it can still be sent to the client, and is saved in `check` for that.
     fn missed_nothing(
         &self,
         newest: &Version,

@@ -93,9 +93,7 @@ impl IndexChunk {
         self.deleted[position] = is_deleted;
     }
 
-    /// Returns the versions at the positions in `part`, for a read at `revision`. If no key was
-    /// created or deleted after `revision`, tombstones are skipped. The chunk's last version is
-    /// never skipped, because a reader can only pause at a returned version.
+    /// Returns the versions at the positions in `part`, for a read at `revision`. Tombstones are skipped if no key of the chunk was created or deleted after `revision`, because those keys did not exist then either. The chunk's last version is never skipped: a reader can only yield at a returned version, and could otherwise block the thread on millions of tombstones.
     pub(super) fn versions_in(
         &self,
         part: Range<usize>,

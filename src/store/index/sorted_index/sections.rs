@@ -33,7 +33,7 @@ const SUMS_PER_UNIT: usize = 16;
 /// The inclusive start of a key range, and its exclusive end if it has one.
 type KeyBounds<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// The totals over a run of adjacent chunks of the sorted index.
+/// The key counts of a run of adjacent chunks of the sorted index. They let a count over a large range add one number instead of visiting each of those chunks.
 #[derive(Debug, Default)]
 pub(super) struct IndexSection {
     pub(super) chunks: usize,
@@ -41,8 +41,7 @@ pub(super) struct IndexSection {
     pub(super) keys: usize,
     /// The number of keys that are not tombstones.
     pub(super) live: usize,
-    /// No key in the section was created or deleted after this revision, so `live` is valid for it
-    /// and for all later revisions.
+    /// No key in these chunks was created or deleted after this revision. A count at this revision or a later one can therefore use `live` without examining the keys.
     pub(super) live_since: Revision,
 }
 
@@ -77,8 +76,7 @@ impl SortedIndex {
             if let Some(section) = whole.filter(|section| section.live_since <= revision) {
                 count += section.live;
 
-                // Millions of tombstones may follow this empty section. Jump over them to the next
-                // chunk that has a live key.
+                // This run of chunks holds only deleted keys, and millions more may follow it. Jump to the next chunk that has a key that is not deleted.
                 if section.live == 0 && revision >= self.emptied_at {
                     let (section_start, _) = range;
                     let next = self.chunks_of(section_start, end, revision).next();
@@ -119,8 +117,7 @@ impl SortedIndex {
         self.sections_of((start, end), meter).map(count).sum()
     }
 
-    /// Splits a range at the section boundaries. Every part except the first and the last covers a
-    /// whole section, and is returned with that section.
+    /// Splits a key range at the boundaries of the sections, which are runs of chunks with precomputed key counts. Every part except the first and the last covers a whole section, and is returned with it, so that the caller can use its counts.
     fn sections_of<'a>(
         &'a self,
         (start, end): KeyBounds<'a>,
