@@ -50,8 +50,7 @@ pub(crate) enum DialPolicy {
 
 impl DialPolicy {
     pub(super) fn new(config: &ReplicaConfig, raft: &Raft) -> DialPolicy {
-        // A single-member cluster has no peers that a copy could disturb, so it needs no
-        // restriction. Servers that join it later belong to this server's cluster.
+        // A server that may run on a copy of a member's data directory must not dial that member's peers. If the configuration has no other member, there are no such peers, so dialing is not restricted. Servers that join later belong to this server's own cluster.
         let has_others = raft.configuration().members.keys().any(|id| *id != config.raft.id);
         if config.start.copy_status.may_be_copy() && has_others {
             DialPolicy::Unconfirmed
@@ -60,10 +59,9 @@ impl DialPolicy {
         }
     }
 
-    /// Lifts the dial restriction if `request` proves that this server's address in the Raft
-    /// configuration leads here, and not to another machine with the same data. Another member's
-    /// query whether it was removed is such a proof, because that query is sent to the addresses in
-    /// the configuration.
+    /// Allows this server to dial all members if `request` proves that it is the real member, and does not run on a copy of that member's data directory.
+    ///
+    /// The proof is a query in which another member asks whether it was removed. Such queries are sent only to the addresses in the Raft configuration, so a copy on another machine would not receive one.
     pub(super) fn handle_request<R>(
         &mut self,
         request: &DiscoveryRequest,
@@ -77,12 +75,9 @@ impl DialPolicy {
         }
     }
 
-    /// Returns whether this server may still be running on a copy of a member's data directory,
-    /// separately from the real members.
+    /// Returns whether this server may still be a duplicate of a member: a server that runs on a copy of that member's data directory. Such a server must stay away from the original cluster.
     ///
-    /// The doubt ends once the configuration has this server's address and that address is known to
-    /// lead here. That is proof enough, because a leader that may itself be a copy records no new
-    /// addresses. The doubt also ends once this server is connected to a member that has not moved.
+    /// Returns false once the Raft configuration has this server's address, and that address is known to lead to this machine. That is proof enough, because a leader that may itself be a duplicate records no new addresses. Also returns false once this server is connected to a member at the address that the configuration has for that member.
     pub(crate) fn is_unconfirmed(
         self,
         configuration: &Configuration,
@@ -106,8 +101,7 @@ impl DialPolicy {
         !is_logged && !reaches_original
     }
 
-    /// Returns whether this server may dial the member `id` at the address that the Raft
-    /// configuration has for it.
+    /// Returns whether this server may dial the member `id` at the address that the Raft configuration has for it. A server that may run on a copied data directory does so only if that member has dialed it first, and gossip has no address for the member.
     fn dials_logged_addr<R>(self, id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
         let is_caller = || {
             cx.peers.has_dialed_from_logged_address(id, cx.raft.configuration())
@@ -116,17 +110,14 @@ impl DialPolicy {
         id != cx.id() && (self == DialPolicy::AllMembers || is_caller())
     }
 
-    /// Returns the addresses from the Raft configuration that this server uses as gossip seeds, in
-    /// addition to the configured seeds.
+    /// Returns the member addresses from the Raft configuration at which this server looks for its cluster by gossip, in addition to the seeds in its settings. A server that may run on a copied data directory leaves most of them out, so that it does not disturb the original cluster.
     pub(super) fn logged_seeds<R>(self, cx: &mut MembershipContext<'_, R>) -> Vec<String> {
         let seeks_members = self == DialPolicy::Unconfirmed
             && cx.config.start.copy_status == CopyStatus::Moved
             && cx.leadership.leader.is_none()
             && has_member_as_seed(cx);
 
-        // A moved server tries its own former address at once, and the other members only once it
-        // has lacked a majority for a while. The delay lets a running original respond before any
-        // peer learns of its copy.
+        // A server at a new address may run on a copy of a member's data directory. It tries that member's recorded address at once, and the other members only after it has lacked a majority for a while. If the original member is still running, this server thus finds it and stops before any peer sees two servers with one id.
         let is_seed = |id: NodeId| {
             self.dials_logged_addr(id, cx) || seeks_members && (id == cx.id() || cx.lacks_majority)
         };
@@ -144,7 +135,7 @@ impl DialPolicy {
             configuration.members.iter().filter(|(id, _)| self.dials_logged_addr(**id, cx));
         let mut wanted = BTreeMap::from_iter(trusted.map(|(id, member)| (id, &member.peer_addr)));
 
-        // Gossip has newer addresses than the configuration, so its addresses take precedence.
+        // A member that has moved announces its new address by gossip before the leader records it in the Raft configuration. So an address from gossip takes precedence.
         for member in cx.gossip.members() {
             let is_wanted = member.state.is_live() || configuration.contains(member.id);
             if member.cluster == Some(cluster) && is_wanted {
@@ -152,8 +143,7 @@ impl DialPolicy {
             }
         }
 
-        // Use the addresses that `MemberUpdate` has set, unless this server may run on a copied
-        // data directory. Those addresses lead to the real members, which a copy must not reach.
+        // Dial members at the addresses that etcd's `MemberUpdate` call has set for them. Skip that if this server may run on a copy of a member's data directory: those addresses lead to the original cluster, which would then see two servers with one id.
         let may_be_copy = self.is_unconfirmed(configuration, cx.config, cx.peers);
         let member_entries = configuration.member_list.entries.iter();
         let updated = member_entries.filter(|member_entry| {
@@ -182,9 +172,7 @@ impl DialPolicy {
 
     /// Sends this server's peer info to `peer`, once the links in both directions are up.
     pub(crate) fn send_peer_info<R>(self, peer: NodeId, cx: &mut MembershipContext<'_, R>) {
-        // A server that has moved sends its peer info without waiting for the incoming link. Both
-        // servers may run on copied data directories. Without the peer info, `peer` could take this
-        // server for the original member, and dial the original's address.
+        // Normally, wait until `peer` has dialed this server too. A server at a new address sends its URLs and settings at once, because both servers may run on copies of another cluster's data directories. Without that message, `peer` could take this server for the member whose directory was copied, and dial that member's address.
         let is_due = self == DialPolicy::Unconfirmed || cx.peers.format_of(peer).is_some();
         if cx.peers.is_link_up(peer) && is_due {
             cx.output.send(peer, PeerMessage::PeerInfo(cx.peers.own_info.clone()));
@@ -192,19 +180,16 @@ impl DialPolicy {
     }
 }
 
-/// Returns whether a configured seed leads to the address of another member in the Raft
-/// configuration. Requests DNS lookups if needed.
+/// Returns whether one of this server's configured seeds is the address of another member in the Raft configuration. This server would then reach the members anyway, so it may use their addresses as further seeds. Requests DNS lookups if needed.
 ///
-/// Addresses set by `MemberUpdate` do not count, because servers that run on copied data
-/// directories may have set them for each other.
+/// Addresses set by `MemberUpdate` do not count, because servers that run on copied data directories may have set them for each other.
 fn has_member_as_seed<R>(cx: &mut MembershipContext<'_, R>) -> bool {
     let own = &cx.config.gossip.identity;
     let seeds = &cx.config.settings.start_join_addrs;
     let others = cx.raft.configuration().members.iter().filter(|(id, _)| **id != own.id);
     let logged = others.map(|(_, member)| &member.peer_addr);
 
-    // Ignore a seed that is this server's own address, because it may have taken over the address
-    // of another member.
+    // Ignore a seed that is this server's own address. This server may have moved to an address that the configuration still lists for another member, and such a seed does not lead to that member.
     let address_book = &mut cx.peers.addresses;
     let is_member = |seed: &String| {
         !address_book.are_same_socket(seed, &own.peer_addr)
@@ -218,12 +203,9 @@ fn has_member_as_seed<R>(cx: &mut MembershipContext<'_, R>) -> bool {
     has_member
 }
 
-/// Returns whether a member is dialed at the address from `MemberUpdate`, rather than the one that
-/// it advertises.
+/// Returns whether to dial a member at `updated`, the address that `MemberUpdate` has set for it, rather than at the address that it advertises. `state` is its gossip state, and `connected_addr` the address of the current link.
 ///
-/// The update must not cut off a member that still responds at its old address. But a member that
-/// has moved and still advertises its old address refutes every gossip suspicion, and so may never
-/// count as dead. While no link is up, a suspicion is therefore enough to switch to `updated`.
+/// A link to the old address is kept while gossip reports the member as live, so that the update does not cut it off. Without a link, it is enough that gossip suspects the member. A member that has moved but still advertises its old address refutes every suspicion, so gossip may never declare it dead.
 fn dials_updated(updated: &str, state: Option<GossipState>, connected_addr: Option<&str>) -> bool {
     match connected_addr {
         Some(addr) => addr == updated || !state.is_some_and(GossipState::is_live),

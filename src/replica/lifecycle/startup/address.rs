@@ -67,8 +67,7 @@ pub struct AdvertisedAddress {
     pub urls: Vec<String>,
     /// Whether `addr` belongs to this machine.
     pub locality: AddressLocality,
-    /// The URLs for the member list, or `None` if they can be derived from `addr` or from the
-    /// settings.
+    /// The peer URLs that a new cluster must store in this server's member entry, so that later starts choose the same address. `None` if they follow from `addr` or from the settings.
     listed_urls: Option<Vec<String>>,
     /// How certain it is that `addr` leads to this server.
     reach: AddressReach,
@@ -80,10 +79,9 @@ pub struct AdvertisedAddress {
 enum AddressReach {
     /// No listener of this server accepts connections for the address.
     NoListener,
-    /// A listener has the port on all interfaces, but the host is not this machine. It may be
-    /// another machine, or a NAT address.
+    /// This server listens on the address's port on all interfaces, but the host resolves to no IP address of this machine. The address may belong to another machine, or lead here through NAT.
     Elsewhere,
-    /// A listener has the port, but the host does not resolve.
+    /// This server listens on the address's port, but the host name does not resolve, so the address may or may not lead here.
     Unknown,
     /// The address belongs to this machine, and a listener accepts connections for it.
     Here,
@@ -100,8 +98,7 @@ impl StoredMemberEntry {
         ))
     }
 
-    /// Returns whether the entry comes from a Raft configuration, and none of the addresses that it
-    /// has for this server is `addr`.
+    /// Returns whether the stored Raft configuration lists this server only at other addresses than `addr`. The server has then moved, or runs on a copy of another member's data directory. Always returns false for URLs from etcd's database.
     pub(super) fn is_elsewhere(&self, addr: &str) -> bool {
         let StoredMemberEntry::Configured(logged, member_entry) = self else { return false };
         logged != addr
@@ -172,8 +169,7 @@ impl PeerSettings {
             *url = self.url_of(&address(url)?);
         }
 
-        // Prefer an address that other machines can dial, then one that surely leads here, then the
-        // one used last.
+        // Rank the stored peer addresses. Prefer one that is not a loopback address, then the one that most certainly leads to a listener of this server, and then the one that the Raft configuration already has.
         let as_last = |addr: &str| last.filter(|previous| previous.eq_ignore_ascii_case(addr));
         let rank = |addr: &String| {
             (
@@ -267,10 +263,9 @@ impl AdvertisedAddress {
         self.reach == AddressReach::Here
     }
 
-    /// Returns whether a running server must restart to advertise `next`, because `next` leads to
-    /// this server and the current address does not. That happens after a move, once
-    /// `member update` has set the new address. If the server may run on a copied data directory
-    /// (`may_be_copy`), it also happens once DNS points its unchanged address at this machine.
+    /// Returns whether a running server must restart in order to advertise the newly computed address `next`. It must if `next` is known to lead to this server and the current address is not, as after a move and `etcdctl member update`.
+    ///
+    /// Normally the two addresses must differ. A server that may run on a copied data directory (`may_be_copy`) also restarts once DNS points its unchanged address at this machine.
     #[must_use]
     pub fn needs_restart_for(&self, next: &AdvertisedAddress, may_be_copy: bool) -> bool {
         let differs = self.addr != next.addr || may_be_copy;

@@ -24,8 +24,7 @@ use super::table::StartOptions;
 use crate::replica::config::{AddressLocality, CopyStatus};
 
 impl CopyStatus {
-    /// Determines whether the directory may be a copy, from the advertised address and the member
-    /// entry in its files.
+    /// Determines whether this data directory may be a copy of a running member's, by comparing the address that the server advertises with the one stored in its files. A copy has the node id of the original, so the result limits which servers this server contacts.
     pub(super) fn of(
         advertised: &AdvertisedAddress,
         stored_entry: Option<&StoredMemberEntry>,
@@ -36,8 +35,7 @@ impl CopyStatus {
         let has_moved =
             is_logged_elsewhere || advertised.locality == AddressLocality::StoredForeign;
 
-        // Only a server without seeds counts as unproven. With seeds, a copy would reach the
-        // members anyway.
+        // An unchanged address that is not known to belong to this machine may mean a copied data directory. Restrict such a server only if it has no seeds, because with seeds it would reach the members anyway.
         let has_seeds = options.seeds.iter().any(|seed| *seed != advertised.addr);
         let is_unproven = advertised.locality != AddressLocality::Local && !has_seeds;
 

@@ -18,8 +18,7 @@ use crate::replica::config::CopyStatus;
 use crate::storage::{BLOCK_BYTES, DurableStorage, RecoveredState, RecoveryError, read_metadata};
 use crate::types::{Configuration, StoredLogSummary};
 
-/// The disk space that an initial member needs in addition to its data: for marker files, the Paxos
-/// state and a longer snapshot header.
+/// The disk space that a server needs to bootstrap a cluster, in addition to its data. It covers the small files that record its progress, its Paxos state, and a snapshot header that lists all members.
 const BOOTSTRAP_OVERHEAD_BYTES: u64 = 16 * BLOCK_BYTES as u64;
 
 /// The result of recovering the log and snapshot files. `Ok(None)` means that there are none, or
@@ -33,12 +32,12 @@ pub struct StartDecision {
     pub state: DataDirScan,
     /// The next step.
     pub step: StartStep,
-    /// What the directory has stored about this server's own address.
+    /// This server's peer address or URLs as its data directory records them. They may take precedence over the settings when the address to advertise is chosen.
     pub stored_entry: Option<StoredMemberEntry>,
     /// The address to advertise. It is final unless the step only [finishes earlier
     /// work](StartStep::is_preliminary).
     pub advertised: AdvertisedAddress,
-    /// Whether the directory may be a copy of another member's.
+    /// States whether the directory may be a copy of a running member's, with the same node id. If so, the server limits which members it contacts.
     pub(super) copy_status: CopyStatus,
     /// The recovered log, if the step is to open it or to force a new cluster from it.
     pub(super) log: LogRecoveryResult,
@@ -112,8 +111,7 @@ fn stored_member_entry(
         own.or_else(|| state.awaited_quarantines.iter().find_map(|dir| salvaged(dir)));
     let has_cluster = state.identity.is_some_and(|identity| identity.cluster.is_some());
     if stored_entry.is_none() && has_cluster && state.member_dir == MemberDir::EtcdSubdir {
-        // The other members have migrated from etcd without this server, so it is not in the new
-        // cluster's configuration yet. Only etcd's database has its address.
+        // This server has joined a cluster that migrated from etcd without it, and has not received a Raft configuration yet. So take its address from the etcd database that is still in the directory.
         return Ok(files.etcd_member()?.map(entry_from_etcd));
     }
     Ok(stored_entry)
@@ -137,12 +135,9 @@ pub fn import_bytes(snapshot_bytes: u64, listed: usize, options: &StartOptions) 
     copies * (snapshot_bytes + options.segment_bytes + BOOTSTRAP_OVERHEAD_BYTES)
 }
 
-/// Checks that there is enough free space to write the restored data in `dir` a second time.
+/// Checks, during a migration from etcd, that there is enough free space to write the imported data in `dir` a second time.
 ///
-/// A server that bootstraps a cluster with others must rewrite that data once the cluster is
-/// chosen. By then it has voted for the new cluster, and etcd can no longer start on this
-/// directory. So a lack of space must be detected earlier, while the operator can still return to
-/// etcd.
+/// Once the servers have agreed on their new cluster, each must rewrite its snapshot with that cluster's id and members. By then etcd can no longer start on this directory. So a lack of space must be detected earlier, while the operator can still return to etcd.
 pub(super) fn check_space(
     files: &impl DataDirFiles,
     dir: &str,

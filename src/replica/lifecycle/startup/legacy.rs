@@ -15,7 +15,7 @@ use super::directory::state::{DataDirScan, DirState, StagingProgress};
 use super::error::StartError;
 use super::table::{LegacyConversion, StartOptions, StartStep};
 
-/// Returns the step that a directory of release 0.3.0 needs before the general rules apply, if any.
+/// Returns the startup step for a directory that mökv 0.3.0 has left with an unhandled `etcdutl` restore or an interrupted forced recovery. Returns `None` if the normal startup rules apply.
 pub(super) fn step(dir: &DataDirScan, options: &StartOptions) -> Option<StartStep> {
     if dir.staged != StagingProgress::Nothing || dir.is_misplaced {
         return None;
@@ -42,9 +42,7 @@ fn step_for_restore(
     } else if !is_upgraded && !etcd.is_newer {
         Some(StartStep::Convert(LegacyConversion::IgnoreRestore))
     } else {
-        // It is unclear whether the restore or the member's data is newer: copying the directory
-        // may have changed the modification times, or a rollback to 0.3.0 may have ignored the
-        // restore.
+        // The directory has both an `etcdutl` restore and a member's data, and it is unclear which is newer. Copying the directory may have changed the modification times, or a rollback to mökv 0.3.0 may have ignored the restore. Fail, so that the operator chooses.
         Some(StartStep::Fail(StartError::ambiguous_restore(&options.data_dir)))
     }
 }

@@ -38,12 +38,10 @@ use crate::types::{
 #[derive(Debug)]
 pub struct StartSequence {
     steps: StartStepExecutor,
-    /// The decision that the driver has already read from the directory. It is executed as the
-    /// first step.
+    /// The first startup step, if the caller has already read the data directory and chosen it. Using it avoids reading the directory and the log a second time.
     first_decision: Option<Box<StartDecision>>,
     query: Option<StartupQuery>,
-    /// This restored server without seeds has already listened for other servers with the same
-    /// backup.
+    /// A server that was restored from a backup and has no seeds first listens for other servers with the same backup. This is set once it has done so, so that it does not listen again before it creates its cluster.
     has_listened: bool,
 }
 
@@ -74,8 +72,7 @@ impl StartSequence {
         StartSequence { steps, first_decision: None, query: None, has_listened: false }
     }
 
-    /// Uses `decision` as the first step instead of reading the directory again. It must have been
-    /// made with the same options, and the directory must not have changed since.
+    /// Uses `decision`, which the caller has already derived from the data directory, as the first startup step. That avoids reading the directory and the log twice. The decision must have been made with the same options, and the directory must not have changed since.
     #[must_use]
     pub fn with_decision(self, decision: StartDecision) -> StartSequence {
         StartSequence { first_decision: Some(decision.into()), ..self }
@@ -203,7 +200,7 @@ impl StartSequence {
                 StartStep::Force => match ForceCheck::new(files, decision, &self.steps.options)? {
                     Some(check) => self.query = Some(StartupQuery::ForcedRecovery(check.into())),
                     None => {
-                        // The server has no cluster, so there is nothing to force.
+                        // A forced recovery was requested, but the server belongs to no cluster. Drop the request, and continue with a normal start.
                         self.steps.has_forced = true;
                         self.steps.options.recovery = None;
                     }
@@ -276,8 +273,7 @@ impl StartSequence {
                 requester.handle_response(from, reply, now_ms)
             }
             Some(StartupQuery::ReservedEntry(member, _, end_ms, _)) => {
-                // The initial deadline is long, in case the network is only slow. Once any exchange
-                // has ended, shorten it.
+                // This server is asking whether its etcd peers have migrated without it. The initial deadline is long, in case the network is only slow. Once any request has been answered or has failed, shorten it.
                 *end_ms = (*end_ms).min(Some(now_ms + RECOVERY_POLL_MS));
                 if let Some(reply) = reply.and_then(|bytes| DiscoveryReply::from_bytes(&bytes))
                     && reply.reserved_id == Some(member.id)

@@ -48,8 +48,7 @@ impl ClusterLossTimer {
     }
 }
 
-/// Returns why this member of `cluster` has received no data from a leader yet, if it knows: a
-/// leader has reported that it does not expect this server, or the seeds' responses show a reason.
+/// Returns why this server, which has joined `cluster`, has not received any data from a leader yet. The reason is logged for the operator: for example, the cluster has no leader, is full, or has rejected this server. Returns `None` if the server has data or a leader, or cannot tell yet.
 pub(in crate::replica::lifecycle::membership) fn waiting_reason<R>(
     cluster: ClusterId,
     discovery: &SeedDiscovery,
@@ -90,16 +89,14 @@ fn is_blank_and_leaderless(raft: &Raft) -> bool {
     is_blank(raft) && leader.is_none()
 }
 
-/// Returns whether `cluster` appears to be lost. That requires that no responding seed has its
-/// data, and one of two proofs that no data is out of reach. Either all seeds respond, and those
-/// that belong to `cluster` find no data at their own seeds. Or a seed shows that another cluster
-/// is taking its place.
+/// Returns whether all data of `cluster` appears to be gone, so that a member without data should stop waiting for it.
+///
+/// No responding seed may have that data. Since an unreachable server might still have it, one of two things must hold as well. Either all seeds respond, and those in `cluster` find no data at their own seeds. Or a seed has a leader in another cluster, or is about to create one from a backup.
 pub(in crate::replica::lifecycle::membership) fn is_lost(
     cluster: ClusterId,
     discovery: &SeedDiscovery,
 ) -> bool {
-    // A restored seed may reach a surviving member that this server cannot. So it counts as a
-    // replacement only if all of its own seeds respond, and none has data of the cluster.
+    // A seed that was restored from a backup suggests that the operator is replacing the lost cluster. But that seed may reach a surviving member that this server cannot. So it counts only if all of its own seeds respond, and none of them has the old cluster's data.
     let is_successor = |seed: &ServerDescription| match seed.as_searching() {
         Some(search) => {
             search.copy.is_some()

@@ -73,9 +73,7 @@ impl ClusterSearch {
             copy.state = Some(state);
             self.hasher = None;
 
-            // Only now is the store loaded, so only now is it known whether it has access control.
-            // That is early enough, because this server starts no ballot before the hash is
-            // complete.
+            // If the restored store has access control, only seeds may become initial members without data of their own. This cannot be set before the store is loaded. It is early enough here, because this server starts no Paxos ballot before it has hashed the store.
             self.paxos.settings.admits_only_seeds =
                 store.auth().is_enabled() && !config.settings.membership.open_joins;
         }
@@ -137,20 +135,19 @@ impl ClusterSearch {
         self.lacks_restore_quorum = matches!(reason, ClusterWaitReason::RestoredMinority { .. })
             && cx.now_ms >= self.since_ms + wait_ms;
 
-        // Clients may call as soon as the port is open. Queue their requests, because this server
-        // will probably bootstrap once it has finished listening.
+        // This server is only listening briefly for an existing cluster, and will probably create its own afterwards. Clients may call as soon as the port is open, so queue their requests instead of rejecting them.
         if reason == ClusterWaitReason::Listening {
             cx.effects.push(MembershipEffect::HoldRequests);
         }
 
         let warning_delay_ms = match reason {
-            // Without seeds, no pending response could end the wait, so log the reason at once.
+            // The data directory forbids a bootstrap, and there is no seed that could report a cluster to join. The wait will not end soon, so log the reason at once.
             _ if self.paxos.settings.bootstrap_ban.as_ref() == Some(&reason)
                 && !discovery.has_seeds() =>
             {
                 0
             }
-            // A proposer normally waits `wait_ms` for absent servers, so warn only after that.
+            // The Paxos proposer waits up to `wait_ms` for absent servers before it creates the cluster without them. That is normal, so warn only after that time.
             ClusterWaitReason::BallotPending => wait_ms + WARNING_DELAY_MS,
             _ => WARNING_DELAY_MS,
         };
@@ -173,8 +170,7 @@ impl ClusterSearch {
             .gossip
             .members()
             .filter(|server| server.state == GossipState::Alive && server.cluster.is_none());
-        // Without seeds, accept an invitation only from a member that has a leader. This server
-        // could never detect that a leaderless cluster is lost, and would wait for it forever.
+        // A server without seeds joins the cluster of a member that has polled it only if that cluster has a leader. A leaderless cluster may have lost all its data. Only seeds could reveal that, so this server would wait for the data forever.
         let inviter =
             join_filter.inviter().filter(|inviter| inviter.has_leader() || discovery.has_seeds());
 
@@ -257,8 +253,7 @@ fn bootstrap_settings(
         admits_only_seeds: false,
         restore_quorum: config.start.restored.is_some().then_some(restore_quorum),
         reservations,
-        // Restored data already has a cluster id on disk, which no other server has seen. Propose
-        // that id.
+        // A restore has already written a random cluster id to disk, which no other server has seen. Propose that id for the new cluster. A server without data uses a fresh one.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
         wait_ms: ABSENT_SERVERS_WAIT_MS + restored.load_ms(),
         seed: prng.next_u64(),

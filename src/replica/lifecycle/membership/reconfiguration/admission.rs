@@ -229,8 +229,7 @@ fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> Me
     let target =
         with_learner(view, NodeId(request.node), &request.member(), Some(latest_format), &urls)?;
 
-    // Only one member heals at a time. A healing member is a learner with the name of another
-    // member.
+    // Only one member at a time may replace its corrupt data. Such a member rejoins under a new id, so it appears as a learner that has the name of another member. A learner that has been silent for too long no longer blocks the others.
     let is_healing = |other: &NodeId| {
         view.name(*other) != name
             && view.silent_ms(*other) < HEALING_SILENCE_MS
@@ -245,20 +244,15 @@ fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> Me
     })
 }
 
-/// Returns whether a server that asks to heal may be running on a copy of another server's data
-/// directory.
+/// Returns whether a server that asks to replace its corrupt data may be running on a copy of a member's data directory. Admitting such a server would evict the original member, which has the same name.
 fn may_be_copy(view: &MembershipView<'_>, request: &HealRequest) -> bool {
     if view.lists_addr(&request.peer_addr) {
         false
     } else if request.old_node.is_some_and(|old| view.configuration.contains(NodeId(old))) {
-        // The old member is still in the cluster, at another address. Trust the requester only if
-        // its own files list it at its current address: it is then the original, and a copy may
-        // have moved the member entry elsewhere.
+        // The requester's old node id is still a member, but the cluster lists it at another address. Trust the requester only if its own files record its current address. It is then the original, and a server on a copied directory may have changed the cluster's record.
         !request.is_at_listed_addr
     } else {
-        // The old member is gone, and the cluster forgets the address of a member that the
-        // dead-member timeout removes. Such a server may heal, unless its files list another
-        // address or it would replace a member with its name.
+        // The requester's old node id is not a member any more, and the cluster keeps no address of a member that it removed as dead. Treat the requester as a copy only if its own files record another address, or if it would replace a member that has its name.
         request.is_at_other_addr
             || view.members_with_name(&request.name, NodeId(request.node)).next().is_some()
     }
@@ -285,16 +279,14 @@ fn check_expected(
     }
 }
 
-/// Returns whether a server is a member, or was removed only by the dead-member timeout.
+/// Returns whether the node `id` is a member, or was removed only because it was unreachable for `dead-server-timeout-ms`. Its server may rejoin to replace corrupt data, even while access control keeps unknown servers out.
 fn may_return(configuration: &Configuration, id: NodeId) -> bool {
     configuration.contains(id) || configuration.member_list.was_removed_for_timeout(id)
 }
 
-/// Returns the configuration with `id` as a new learner, which replaces any learners with the same
-/// name.
+/// Returns the configuration with `id` as a new learner, which replaces any learners with the same name.
 ///
-/// `latest_format` is the latest store format that the server supports. The server is rejected if
-/// `MemberRemove` has barred one of `urls`.
+/// Fails if the server was removed, if its release or its latest store format `latest_format` is too old, or if a live member has its name. Also fails if one of its peer `urls` belongs to a member that `MemberRemove` has removed, and has not been added again.
 fn with_learner(
     view: &MembershipView<'_>,
     id: NodeId,
@@ -328,9 +320,7 @@ fn with_learner(
         .filter_map(|old| target.member_list.entry_of(*old))
         .find(|entry| entry.is_learner);
 
-    // A server that rejoins with corrupt data may still advertise its URLs from before an
-    // `etcdctl member update`. It inherits the updated member entry of its old member, so that the
-    // update is not lost.
+    // After `etcdctl member update`, a server may keep advertising its old URLs, and only its entry in the member list has the new ones. If it rejoins under a new id because of corrupt data, carry that entry over, so that the update is not lost.
     let mut member_entries =
         view.members_with_name(&member.name, id).filter_map(|old| target.member_list.entry_of(old));
     let moved =
@@ -345,8 +335,7 @@ fn with_learner(
         target.remove(old);
     }
     take_reservation(view, id, member, &mut target);
-    // `MemberRemove` may have barred these URLs from joining. Lift that bar here, because
-    // `MemberAdd` may have lifted it only for another spelling of the same address.
+    // `MemberRemove` bans the URLs of a removed member from joining, and `MemberAdd` lifts the ban. Lift it here too, because `MemberAdd` may have been given another spelling of the same address.
     target.member_list.unban(urls);
     if target.member_list.entry_of(id).is_none() {
         target.member_list.entries.extend(inherited);
@@ -474,8 +463,7 @@ fn demote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
     Ok(MembershipProposal { target, reason: format!("{} {cause}", view.name(id)) })
 }
 
-/// Checks that the member `id` can be removed or demoted: at least `min_voters` voters and a
-/// healthy majority must remain, and it must not be this server.
+/// Checks that the member `id` can be removed or demoted. At least `min_voters` voters must remain, and a majority must be responsive and up to date both before and after the change. `id` must not be this server, because a leader transfers leadership first.
 fn check_can_lose(
     view: &MembershipView<'_>,
     id: NodeId,
@@ -508,8 +496,7 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
         ) => {
             return remove_and_promote(view, id).unwrap_or(Err(rejection));
         }
-        // Remove a learner that is dead or no longer needed, even while the voters lack a healthy
-        // majority.
+        // A removal normally waits until a majority of the voters is responsive and up to date. Removing a dead or unneeded learner does not change the quorum, so it need not wait.
         (
             Err(MembershipRejection::Unhealthy),
             RemovalCause::Dead | RemovalCause::OldMemberReturned,
@@ -535,8 +522,7 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
         }
         RemovalCause::OldMemberReturned => format!("{name} has returned with its data"),
         RemovalCause::RemovedByApi => {
-            // After a tool has emptied the directory of a running member, a supervisor may restart
-            // it. Bar its URLs, or it would join again as a new server.
+            // A tool may empty the directory of a running member after `MemberRemove`, and a supervisor may then restart it. Ban its peer URLs from joining, or it would come back as a new server.
             let barred = if view.may_be_alive(id) { view.urls_of(id) } else { Vec::new() };
             target.member_list.record_api_removal(id, &barred);
             format!("{name} is removed")
@@ -545,9 +531,7 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
     Ok(MembershipProposal { target, reason })
 }
 
-/// Returns a dead learner that should become a voter in `target`, if `target` has an even number of
-/// voters and fewer than `min_voters`. One more voter then needs no larger quorum, and can help to
-/// elect a leader as soon as it returns.
+/// Returns an unreachable learner to promote while a voter leaves, if the remaining voters in `target` are an even number below `min_voters`. The promotion costs nothing: three voters need the same quorum as two. That member can then help to elect a leader as soon as it returns.
 fn dead_learner_to_promote(view: &MembershipView<'_>, target: &Configuration) -> Option<NodeId> {
     let voters = target.voters.len();
     if voters % 2 == 1
@@ -556,7 +540,7 @@ fn dead_learner_to_promote(view: &MembershipView<'_>, target: &Configuration) ->
     {
         return None;
     } else if view.promotable_learners().any(|id| view.may_be_alive(id)) {
-        // A live learner is available, and the normal promotion will give it the vote.
+        // Do not promote an unreachable learner while a live one exists. The leader promotes the live one automatically once it has caught up.
         return None;
     }
     view.promotable_learners()

@@ -12,29 +12,25 @@
 use super::view::MembershipView;
 use crate::types::{Configuration, NodeId};
 
-/// Whether a member is a standby: a non-voter among the leader's seeds. Later variants are stronger
-/// reasons to keep a dead member.
+/// States whether a member is a standby: a non-voter whose address is among the leader's configured seeds. The leader does not remove a standby as dead, however long it is unreachable. Later variants are stronger reasons to keep a dead member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::replica::lifecycle::membership) enum StandbyStatus {
     No,
-    /// The member may be a seed, but the DNS lookup that would show it has failed.
+    /// A DNS lookup has failed, so it is unknown whether this non-voter is one of the leader's seeds. If it is dead, it stays a member until a full cluster needs its place.
     LookupFailed,
-    /// The member may be a seed, and the DNS lookup that will show it is still running.
+    /// A DNS lookup that will show whether this non-voter is one of the leader's seeds is still running. The leader does not remove it meanwhile.
     LookupPending,
     Yes,
 }
 
 impl MembershipView<'_> {
-    /// Returns whether the member `id` is a standby, by comparing its address with this leader's
-    /// seeds.
+    /// Returns whether the member `id` is a standby: a non-voter whose address is among this leader's configured seeds. A standby is kept for disaster recovery, so it is not removed when it is dead.
     pub(super) fn standby_status(&self, id: NodeId) -> StandbyStatus {
         let Configuration { members, member_list, .. } = self.configuration;
         let addr = &members[&id].peer_addr;
         let address_book = self.addresses;
 
-        // A member is no standby if another member has taken over its address and keeps up. Exclude
-        // the member itself: with slow disks, it can be due for removal while it still counts as
-        // keeping up.
+        // Do not keep a dead non-voter if another member now replicates the log at its address. Exclude the non-voter itself from that check: slow disks lengthen the election timeout, so its last response may still count as recent when its removal is due.
         let mut others = members.iter().filter(|(other, _)| **other != id);
         let is_replaced =
             others.any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
@@ -57,8 +53,9 @@ impl MembershipView<'_> {
         self.seeds.iter().map(compare).max().unwrap_or(StandbyStatus::No)
     }
 
-    /// Returns a dead non-voter that a full cluster may remove to admit a new server. Of those that
-    /// are kept only because a DNS lookup failed, picks the one that has been dead longest.
+    /// Returns a dead non-voter that a cluster at its member limit may remove to admit a new server.
+    ///
+    /// The leader keeps dead non-voters that are among its seeds, and also those for which a failed DNS lookup leaves that unknown. This picks the one of the second kind that has been dead longest.
     pub(super) fn dispensable_non_voter(&self) -> Option<NodeId> {
         let learners = self.configuration.learners.iter().copied();
         learners

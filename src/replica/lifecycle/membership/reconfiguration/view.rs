@@ -1,12 +1,26 @@
 //! Collects what a server has observed about the members, from Raft, gossip and peer info, for
 //! decisions on membership changes.
 //!
-//! | a member | if it |
-//! |---|---|
-//! | *keeps up* | has stored entries from this leader, and has responded within three election timeouts |
-//! | has *caught up* | keeps up, and has almost the whole log |
-//! | is *silent* for some time | has not responded to the leader for that time |
-//! | is *dead* | is silent, and gossip does not report it as live |
+//! The decisions need different evidence that a member works, or that it does not. A member's *silence* (`silent_ms`) is the time since its last message to the leader.
+//!
+//! Each of the first three states implies the one above it:
+//!
+//! | a member | if it | which is needed to |
+//! |---|---|---|
+//! | *keeps up* (`keeps_up`, `is_following`) | has stored entries from this leader, and has been silent for less than three election timeouts | record its new address or URLs |
+//! | has *caught up* (`caught_up`) | keeps up, and has almost the whole log | promote it, or prefer it as the next leader |
+//! | is *healthy* (`is_healthy`) | has caught up, and has been silent for less than five heartbeats | count it in the majority that a removal or demotion needs |
+//!
+//! The other states describe a member that may be down:
+//!
+//! | a member | if it | so the leader |
+//! |---|---|---|
+//! | *may be alive* (`may_be_alive`) | is alive according to gossip, or has been silent for less than three election timeouts | lets no other server take its name |
+//! | is *failing* (`failing_voter`) | is a voter that is shutting down, or has just become silent | adds no further voter yet |
+//! | is *dead* (`dead_voter`) | is not live according to gossip, and has been silent for 10 s | may give its vote to a learner |
+//! | is *long dead* (`is_long_dead`) | is not live according to gossip, and has been silent for `dead-server-timeout-ms` | may remove it |
+//!
+//! With `dead-server-timeout-ms: 0`, no member is failing, dead or long dead.
 //!
 //! A server's *peer info* is the message with its URLs and settings. A *reservation* is a member
 //! entry for a server that has not joined yet. A server with corrupt data *heals* by rejoining as a
@@ -23,19 +37,15 @@ use crate::types::{
     StoreFormat, addresses,
 };
 
-/// A member that lacks at most this many entries counts as caught up, however long its disk takes
-/// to write them.
+/// A follower that lacks at most this many of the leader's entries has enough of the log to be promoted, however long its disk takes to write them.
 const MAX_LAG_ENTRIES: u64 = 64;
-/// A member counts as in contact if it has responded within this many election timeouts.
+/// After this many election timeouts without a message from a follower, the leader no longer takes the follower's last message as evidence that it is running.
 const CONTACT_TIMEOUTS: u64 = 3;
-/// Only voters that have responded within this many heartbeat intervals count as healthy for a
-/// removal. The cluster needs their acknowledgements until the removal is committed.
+/// A voter counts towards the majority that a removal or demotion needs only if it has responded within this many heartbeat intervals. The limit is short because the cluster needs that voter's acknowledgements until the change is committed.
 const RECENT_HEARTBEATS: u64 = 5;
-/// A dead voter may lose its vote once it has been silent for this long. An ordinary restart is
-/// faster, and so does not cost the vote.
+/// A voter that gossip does not report as live may lose its vote once it has not responded to the leader for this long, or for `dead-server-timeout-ms` if that is shorter. An ordinary restart is faster, and so does not cost the vote.
 pub(super) const DEMOTION_DELAY_MS: u64 = 10_000;
-/// A learner that is to replace a member of the same name is assumed to be still recovering from
-/// corrupt data, until it has been silent for this long.
+/// A server with corrupt data rejoins as a learner, and does not respond until it has set its files aside and started again. The leader allows it this long. Until then, the leader does not remove the learner as dead or unneeded, and makes other corrupt servers wait.
 pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
 
 /// A request to remove a member.
@@ -43,32 +53,31 @@ pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
 pub(crate) struct LeaveRequest {
     /// Allows fewer than `min_voters` voters to remain.
     pub(crate) is_forced: bool,
+    /// The time at which the request is dropped, unless the requester repeats it.
     pub(crate) expires_ms: u64,
 }
 
-/// Whether the leader admits servers that it does not [expect](super::expected_servers). That
-/// depends on access control.
+/// Selects how the leader treats a joining server that it does not [expect](super::expected_servers), because it knows neither its name nor its address. A member receives all keys, so access control restricts such servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JoinGate {
-    /// Unexpected servers may join.
+    /// A server may join even if the leader knows neither its name nor its address. Access control is off, or the setting `open_joins` overrides it.
     Open,
-    /// Unexpected servers must wait, because an entry that the leader has not applied yet may
-    /// enable access control.
+    /// A server whose name and address the leader does not know must wait. The leader has not applied its whole log yet, and a remaining entry may enable access control.
     Undecided,
-    /// Unexpected servers are rejected.
+    /// Access control is on, so the leader rejects a server whose name and address it does not know.
     Closed,
 }
 
-/// One server's view of the members. Only the leader has the followers' progress, so on any other
-/// server no peer counts as healthy.
+/// The inputs of a decision on a membership change: the Raft configuration, and what this server has observed about each member. Only the leader has the followers' replication progress, so on any other server all checks that need that progress fail for its peers.
 #[derive(Debug)]
 pub(crate) struct MembershipView<'a> {
     pub(crate) now_ms: u64,
     pub(crate) timing: AdaptiveTiming,
-    /// The time at which the current leader was elected.
+    /// The time at which this server saw the term or the leader change. Observations of a member's health from before that time do not count.
     pub(crate) leader_since_ms: u64,
+    /// Cached DNS results, which show whether two spellings of an address lead to the same socket.
     pub(crate) addresses: &'a AddressBook,
-    /// The seeds in this server's settings.
+    /// The peer addresses at which this server is configured to look for its cluster. The leader admits a server at such an address even under access control.
     pub(crate) seeds: &'a [String],
     /// This server.
     pub(crate) local: NodeId,
@@ -78,50 +87,48 @@ pub(crate) struct MembershipView<'a> {
     /// The latest configuration.
     pub(crate) configuration: &'a Configuration,
     pub(crate) last_index: Index,
-    /// The leader's commit index as of one election timeout ago.
+    /// The leader's commit index as of one election timeout ago, or `None` on a follower. A member that has stored the log up to here counts as caught up, even if it lacks many newer entries.
     pub(crate) earlier_commit: Option<Index>,
     /// The followers' progress, without the leader itself.
     pub(crate) followers: &'a BTreeMap<NodeId, PeerStatus>,
     pub(crate) gossip: BTreeMap<NodeId, &'a gossip::GossipMember>,
     /// Members with a request to be removed.
     pub(crate) leaving: &'a BTreeMap<NodeId, LeaveRequest>,
-    /// The format of the leader's store.
+    /// The current format of this server's store: the version of the rules by which it applies log entries. Every new member must support at least this format.
     pub(crate) format: StoreFormat,
-    /// The highest store format that the log may already contain an upgrade to.
+    /// The highest store format that the cluster may reach through an upgrade that is already logged or proposed, or that happens automatically. It is an upper bound: `required_format` lowers it to what the current members support.
     pub(crate) reachable_format: StoreFormat,
     /// The latest store format that each server supports, as reported when it connected to the
     /// leader.
     pub(crate) formats: BTreeMap<NodeId, StoreFormat>,
-    /// The servers whose release is too old.
+    /// The servers whose mökv release is too old to share a cluster with this one. They may not join, and the store formats that they report are ignored.
     pub(crate) outdated: BTreeSet<NodeId>,
-    /// The peer info of this server, and of each server that has sent its own.
+    /// The URLs, settings and health that each server has announced to this one, and those of this server itself.
     pub(crate) peer_infos: BTreeMap<NodeId, &'a PeerInfo>,
 }
 
 impl MembershipView<'_> {
-    /// Returns the store format that a new member must support. This can be above the current
-    /// format: the log may already contain an upgrade to any reachable format, unless some member
-    /// is known not to support it.
+    /// Returns the store format that a new member must support in order to apply the log.
+    ///
+    /// That is at least the current `format`. A pending upgrade may raise the store to `reachable_format`, but not beyond what every member supports. So the result is `reachable_format`, lowered to the oldest format that a member reports as its latest.
     pub(super) fn required_format(&self) -> StoreFormat {
         let members = self.configuration.members.keys().filter(|id| !self.outdated.contains(id));
         let known = members.filter_map(|id| self.formats.get(id).copied());
         known.fold(self.reachable_format, StoreFormat::min).max(self.format)
     }
 
-    /// Returns whether a majority of the voters keeps up with the leader, both before and after the
-    /// removal of `id`.
+    /// Returns whether the cluster could commit the removal or demotion of `id`. The joint configuration needs a majority of the voters both with and without `id`, so both sets must pass `is_healthy`.
     pub(super) fn survives_without(&self, id: NodeId) -> bool {
         let voters = self.configuration.voters.iter();
         self.is_healthy(voters.clone()) && self.is_healthy(voters.filter(|voter| **voter != id))
     }
 
-    /// Returns whether a majority of the voters keeps up with the leader.
+    /// Returns whether a majority of the current voters has almost the whole log and has responded within the last few heartbeats, so that a membership change would commit promptly.
     pub(super) fn has_healthy_majority(&self) -> bool {
         self.is_healthy(self.configuration.voters.iter())
     }
 
-    /// Returns whether a majority of `voters` has responded within the last few heartbeats, and has
-    /// almost the whole log.
+    /// Returns whether a majority of `voters` is healthy. A healthy voter is this server, or has almost the whole log and has responded within the last few heartbeats. That is stricter than `keeps_up`, which allows any lag and a silence of three election timeouts.
     fn is_healthy<'b>(&self, voters: impl Iterator<Item = &'b NodeId> + Clone) -> bool {
         let recent_ms = RECENT_HEARTBEATS * self.timing.heartbeat_ms();
         let is_healthy =
@@ -129,15 +136,13 @@ impl MembershipView<'_> {
         voters.clone().filter(|voter| is_healthy(**voter)).count() > voters.count() / 2
     }
 
-    /// Returns whether gossip does not report `id` as live, and `id` has not responded to the
-    /// leader for `limit_ms`. Both are required, so that blocked UDP alone does not make a member
-    /// dead.
+    /// Returns whether gossip does not report `id` as live, and `id` has not responded to the leader for `limit_ms`. Both are required, so that blocked UDP alone does not make a member dead. Always returns false if `dead-server-timeout-ms` is 0.
     fn is_dead_for(&self, id: NodeId, limit_ms: u64) -> bool {
         let is_gone = self.gossip.get(&id).is_none_or(|member| !member.state.is_live());
         is_gone && self.policy.dead_server_timeout_ms > 0 && self.silent_ms(id) >= limit_ms
     }
 
-    /// Returns whether a member has been dead for `dead_server_timeout_ms`.
+    /// Returns whether a member is due for automatic removal: gossip does not report it as live, and it has not responded to the leader for `dead_server_timeout_ms`.
     pub(super) fn is_long_dead(&self, id: NodeId) -> bool {
         // A server that rejoins because of corrupt data is a learner that does not gossip until it
         // learns that it was admitted. Give it extra time, or it would be removed before it starts.
@@ -164,9 +169,9 @@ impl MembershipView<'_> {
             .max_by_key(|id| self.silent_ms(*id))
     }
 
-    /// Returns a voter that is failing but does not count as dead yet: it is shutting down, has
-    /// been silent for an election timeout, or has not responded since `learner` started. The
-    /// learner may have been started to replace that voter.
+    /// Returns a voter that may be about to go down: it is shutting down, has not responded for an election timeout, or has not responded since `learner` started or this leader was elected.
+    ///
+    /// The caller then delays the promotion of `learner`, which may have been started to replace that voter. Once the voter counts as dead, the learner takes its vote instead of enlarging the quorum.
     pub(super) fn failing_voter(&self, learner: NodeId) -> Option<NodeId> {
         let started_ms = self.gossip.get(&learner).map_or(0, |server| server.since_ms);
         let recent_ms = self.now_ms.saturating_sub(self.timing.election_ms());
@@ -220,9 +225,7 @@ impl MembershipView<'_> {
             .find(|member_entry| member_entry.addrs().any(is_own))
     }
 
-    /// Returns the addresses to resolve in order to find the reservation of the server `id`: its
-    /// own, and those of all reservations. Returns none if there is no reservation, or if one
-    /// matches literally.
+    /// Returns the addresses that need a DNS lookup before the leader can tell whether a member entry is reserved for the joining server `id`, for example by `MemberAdd`. These are the server's addresses and those of all reserved entries. Returns none if no entry is reserved, or if an address matches without a lookup.
     pub(super) fn unmatched_addrs(&self, id: NodeId, addr: &str) -> Vec<String> {
         let own = self.addrs_of(id, addr);
         let reserved = Vec::from_iter(
@@ -234,7 +237,7 @@ impl MembershipView<'_> {
         [own, reserved].concat()
     }
 
-    /// Returns `addr`, and the addresses of the peer URLs that the server `id` has reported.
+    /// Returns all addresses under which an operator may have added the server `id`: its advertised address `addr`, and the addresses of the peer URLs that it has reported.
     fn addrs_of(&self, id: NodeId, addr: &str) -> Vec<String> {
         let peer_info = self.peer_infos.get(&id).into_iter();
         peer_info
@@ -243,14 +246,15 @@ impl MembershipView<'_> {
             .collect()
     }
 
-    /// Returns the time since `id` last responded to the leader, or 0 if it is not a follower.
+    /// Returns the time since the leader last received a message from `id`. Returns 0 if this server tracks no such follower, so a server never appears dead to itself or to a follower.
     pub(super) fn silent_ms(&self, id: NodeId) -> u64 {
         let last = self.followers.get(&id).map_or(self.now_ms, |follower| follower.last_contact_ms);
         self.now_ms.saturating_sub(last)
     }
 
-    /// Returns a voter that does not keep up, if adding another voter now would make the quorum
-    /// depend on that new voter.
+    /// Returns a lagging voter that must recover before a learner is promoted. A voter lags if it has not responded recently, or has stored no entry from this leader.
+    ///
+    /// The voter is indispensable because the voters that do not lag are too few for a majority of the enlarged cluster. Every commit would then depend on the newly promoted server. Returns `None` if they are enough, or if no voter lags.
     pub(super) fn indispensable_voter(&self) -> Option<NodeId> {
         let voters = &self.configuration.voters;
         let (keeping_up, behind): (Vec<NodeId>, Vec<_>) =
@@ -288,8 +292,7 @@ impl MembershipView<'_> {
             .map(|(other, _)| *other)
     }
 
-    /// Returns whether `id` is this server, is alive according to gossip, or has responded
-    /// recently.
+    /// Returns whether there is any sign that `id` is running: it is this server, gossip reports it as alive, or it has responded to the leader within three election timeouts. Unlike `keeps_up`, this does not require that it stores entries.
     pub(super) fn may_be_alive(&self, id: NodeId) -> bool {
         id == self.local
             || self.gossip.get(&id).is_some_and(|member| member.state == gossip::GossipState::Alive)
@@ -297,8 +300,7 @@ impl MembershipView<'_> {
                 && self.silent_ms(id) < contact_timeout_ms(&self.timing)
     }
 
-    /// Returns whether `id` is this server, or has stored entries from this leader and has
-    /// responded recently.
+    /// Returns whether `id` is this server, or is a follower that has stored entries from this leader and has responded within three election timeouts. The follower may still lack any number of entries; `caught_up` also limits that lag.
     pub(super) fn keeps_up(&self, id: NodeId) -> bool {
         id == self.local
             || self
@@ -307,9 +309,9 @@ impl MembershipView<'_> {
                 .is_some_and(|peer| is_following(peer, &self.timing, self.now_ms))
     }
 
-    /// Returns whether a member keeps up with the leader, and has stored almost the whole log.
-    /// Under load, a distant member always lacks many recent entries, so it also counts if it has
-    /// all that was committed an election timeout ago.
+    /// Returns whether the follower `id` has responded recently and has stored almost the whole log, so that it can become a voter or the leader. Returns false for this server itself.
+    ///
+    /// Under load, a distant follower always lacks many recent entries. So it also passes if it has all entries that were committed an election timeout ago.
     pub(in crate::replica::lifecycle::membership) fn caught_up(&self, id: NodeId) -> bool {
         let is_near = |follower: &PeerStatus| {
             self.last_index.0.saturating_sub(follower.match_index.0) <= MAX_LAG_ENTRIES
@@ -349,15 +351,13 @@ pub(crate) fn to_member(member: &gossip::GossipMember) -> ClusterMember {
     }
 }
 
-/// Returns whether a follower has responded recently, and has stored entries from this leader. The
-/// second condition is needed because a new leader initially treats all followers as recently heard
-/// from, even dead ones.
+/// Returns whether a follower has responded within three election timeouts, and has stored entries from this leader. The second condition is needed because a new leader initially treats all followers as recently heard from, even dead ones. `keeps_up` applies this test by node id.
 pub(crate) fn is_following(follower: &PeerStatus, timing: &AdaptiveTiming, now_ms: u64) -> bool {
     follower.match_index > Index(0)
         && now_ms < follower.last_contact_ms + contact_timeout_ms(timing)
 }
 
-/// Returns how long a member counts as in contact after its last response.
+/// Returns for how long a follower's last response counts as evidence that the follower is still running.
 pub(in crate::replica::lifecycle::membership) fn contact_timeout_ms(
     timing: &AdaptiveTiming,
 ) -> u64 {
