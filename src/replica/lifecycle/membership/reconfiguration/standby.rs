@@ -30,7 +30,7 @@ impl MembershipView<'_> {
         let addr = &members[&id].peer_addr;
         let address_book = self.addresses;
 
-        // Do not keep a dead non-voter if another member now replicates the log at its address. Exclude the non-voter itself from that check: slow disks lengthen the election timeout, so its last response may still count as recent when its removal is due.
+        // Do not keep a dead non-voter if another member now replicates the log at its address. Exclude the non-voter itself from that check. `keeps_up` allows a silence of three election timeouts, which can exceed `dead-server-timeout-ms`, so a member can pass it while its removal is due.
         let mut others = members.iter().filter(|(other, _)| **other != id);
         let is_replaced =
             others.any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
