@@ -41,7 +41,7 @@ impl FailureLogLimiter {
         true
     }
 
-    /// Returns the number of failures that were suppressed since the last call.
+    /// Returns how many failures the rate limit has kept out of the log since this method was last called, so that the next log line can report that number.
     pub(crate) fn take_suppressed(&mut self) -> u64 {
         std::mem::take(&mut self.suppressed_count)
     }

@@ -5,7 +5,6 @@
 //!            \                                /
 //!             stream   a socket, with or without tls
 //! ```
-//! ```
 //!
 //! This module calls the rest of the server only through three traits:
 //! [`client_port::ServiceBackend`], [`client_port::CallObserver`] and [`peer::PeerEvents`]. It only

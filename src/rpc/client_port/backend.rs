@@ -25,9 +25,9 @@ use crate::service::{BudgetPermit, CallEnvelope, CallId, CallInput, CallOutput};
 /// Says whether the client got the last response of a call that is being closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastResponse {
-    /// The response was sent.
+    /// The call's last response was sent to the client, so the call has ended normally.
     Sent,
-    /// The call failed or was cancelled before that.
+    /// The call failed or was cancelled before its last response was sent.
     NotSent,
 }
 
@@ -37,12 +37,10 @@ pub trait ServiceBackend: 'static {
     /// before this function returns, or later.
     fn send(&self, call: CallId, input: CallInput);
 
-    /// Returns the router of this executor.
+    /// Returns this thread's table of open calls, which routes each response to the connection that made the call.
     fn router(&self) -> &OutputRouter;
 
-    /// Closes a call, so that its remaining outputs are discarded. If the service has not ended the
-    /// call yet, sends it [`CallInput::Close`] if the client got the last response, and
-    /// [`CallInput::Cancel`] otherwise.
+    /// Detaches a call from its connection, so that further responses to it are discarded. If the service (the layer that executes calls) has not ended the call yet, tells it to: with [`CallInput::Close`] if the client got the last response, and with [`CallInput::Cancel`] otherwise.
     fn close(&self, call: Option<CallId>, last_response: LastResponse) {
         if let Some(id) = call.filter(|id| self.router().close(*id)) {
             let input = match last_response {
@@ -53,19 +51,16 @@ pub trait ServiceBackend: 'static {
         }
     }
 
-    /// Delivers an output of the service to its connection.
+    /// Passes `output`, such as a response or the end of the call, to the connection that made `call`. Discards it if the connection has already closed the call.
     fn deliver(&self, call: CallId, output: CallOutput) {
         let router = self.router();
         if router.deliver(call, output) {
             return;
         }
 
-        // The call is closed, but the service still expects an input. That happens if the call was
-        // forwarded by way of the executor that owns its key, and the first `Close` arrived before
-        // it. So send another `Close`, or the call would never end.
+        // The connection has closed this call, but the service, which executes it, still keeps it open. That happens if the request took a detour through the thread that owns its key, so that the `Close` reached the service first. Send another `Close`, or the call would never end.
         //
-        // Sending it can re-enter this function for thousands of similar outputs. Only the
-        // outermost invocation sends, so that the recursion cannot overflow the stack.
+        // Sending it can re-enter this function for thousands of other closed calls. Only the outermost invocation sends, so that the recursion cannot overflow the stack.
         router.pending_closes.borrow_mut().push(call);
         if !router.is_sending_closes.replace(true) {
             let next = || router.pending_closes.borrow_mut().pop();
@@ -80,7 +75,7 @@ pub trait ServiceBackend: 'static {
 /// Maps each call of one executor to its connection, until the service has ended the call.
 pub struct OutputRouter {
     executor: u16,
-    /// The generation of the next call. It distinguishes calls that reuse a slot of `routes`.
+    /// A counter that gives each new call a different number, which becomes part of its id. Slots of `routes` are reused, so without it the id of an ended call could refer to a later one.
     next_generation: Cell<u32>,
     routes: RefCell<slab::Slab<OutputRoute>>,
     /// The closed calls that need another [`CallInput::Close`].
@@ -101,13 +96,11 @@ struct OutputRoute {
     /// The budget for the request's memory. It is held here because the service keeps the request
     /// even after the client has disconnected.
     _request_bytes: Option<BudgetPermit>,
-    /// The last reference to the request. The connection's executor thus frees the request, and the
-    /// service spends no time on that.
+    /// Keeps the request alive until the call ends. The request is then freed on the connection's thread, which saves that work on the thread that executes calls.
     _envelope: Option<Arc<CallEnvelope>>,
 }
 
-/// The outputs of the service that one connection has not processed yet. There are at most three
-/// per call.
+/// The queue in which responses and other results of calls wait until their connection's task runs. It holds at most three items per call.
 pub(super) struct OutputInbox {
     waker: Waker,
     /// Each output, with the number that identifies its call within the connection.
@@ -160,9 +153,7 @@ impl OutputRouter {
         route.is_some_and(|route| route.token.take().is_some())
     }
 
-    /// Queues an output in the inbox of its call, or discards it if the call is closed. Returns
-    /// false if the call is closed and the output does not end it: the service then waits for an
-    /// input that the connection will not send.
+    /// Queues `output`, such as a response, for the connection that made `call`, or discards it if the connection has closed the call. Returns false if it discarded an output that is not the call's last. The caller must then send `Close`, or the service would keep the call open forever.
     fn deliver(&self, call: CallId, output: CallOutput) -> bool {
         let mut routes = self.routes.borrow_mut();
         let OutputRoute { generation, inbox, token, .. } = &routes[call.slot as usize];
@@ -187,7 +178,7 @@ impl OutputInbox {
 
     /// Returns the number of calls that the service has not ended, including closed ones.
     pub(super) fn outstanding_calls(self: &Rc<Self>) -> usize {
-        // Each route holds one reference to the inbox, and the connection holds one more.
+        // Each unfinished call holds one `Rc` of this inbox in its `OutputRoute`. Subtract the one that the connection itself holds.
         Rc::strong_count(self) - 1
     }
 

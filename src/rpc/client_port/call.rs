@@ -26,13 +26,12 @@ pub(super) struct OpenCall {
     /// The id by which the service refers to the call. `None` until the request is passed to the
     /// service.
     pub(super) id: Option<CallId>,
-    /// If the call serves a health page: the page, while the service runs one of its checks.
+    /// For a request to a health endpoint such as `/readyz`: its checks and their results so far. The checks run one at a time, and this is `Some` while one is running.
     pub(super) page: Option<Box<HealthPage>>,
 }
 
 impl OpenCall {
-    /// Builds the description of the caller and the call's options for the service, after a request
-    /// of `request_bytes` has been read.
+    /// Returns the metadata with which the call is executed, such as the client's address, its credential and the remaining timeout. `request_bytes` is the size of the request that was read.
     pub(super) fn head(
         &self,
         remote: &RemoteClient,
@@ -53,8 +52,7 @@ impl OpenCall {
             backup_format: self.options.backup_format,
             identity: Some(Arc::clone(&self.source)),
             request_bytes: request_bytes as u32,
-            // For a health page, the time since the start was spent on earlier checks, not on
-            // receiving a request.
+            // `request_ms` is the time that the request took to arrive. A health endpoint such as `/readyz` submits its checks one after another, so its elapsed time is that of earlier checks, and must not count.
             request_ms: if self.page.is_some() {
                 0
             } else {

@@ -193,11 +193,10 @@ async fn serve_connection<B: ServiceBackend>(
     slot: &Rc<ConnectionSlot>,
     port: &Rc<PortState<B>>,
 ) -> Result<(), ConnectionEnd> {
-    // The scheduler always polls this future with the same waker, so it is enough to fetch it once.
+    // `ConnectionScheduler::run` always polls this future with the same waker, so the connection can fetch it once and keep it.
     let task = current_waker().await;
 
-    // While the server starts, leave the connection unread if its client is waiting for the HTTP/2
-    // preface.
+    // Until the starting server knows a leader, withhold the HTTP/2 preface from gRPC clients that wait for it, as etcd does. They then wait or use another server, instead of getting errors.
     if services.grpc && port.config.startup_gate.is_holding() {
         let held = async {
             port.config.startup_gate.hold(stream.socket(), services.scheme).await;

@@ -56,7 +56,7 @@ pub(super) struct CallOptions {
 }
 
 impl CallOptions {
-    /// The options for the checks of a health page, which the server runs with its own credential.
+    /// The options of the internal calls that a health endpoint such as `/readyz` makes for its checks. They use the server's own credential, and not the client's.
     pub(super) const PAGE: CallOptions = CallOptions {
         method: HealthPage::METHOD,
         codec: BodyCodec::Json,

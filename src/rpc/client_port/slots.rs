@@ -13,35 +13,32 @@ use std::time::{Duration, Instant};
 
 use crate::service::ClientLimits;
 
-/// The number of connections that an eviction examines in each of two samples: the newest
-/// connections, which include the unfinished handshakes, and a rotating sample of all. Examining
-/// every connection would let a flood of connections occupy the executor.
+/// Limits the search for a connection to close when the connection limit is reached. The search examines this many of the newest connections, which include the unfinished handshakes, and as many more from a position that advances each time. Examining all would let a flood of connections keep the thread busy.
 const SAMPLE_SIZE: usize = 512;
 
-/// The slots of one executor's connections that are open and not evicted.
+/// Tracks one thread's connections against the server's connection limit, and chooses which one to close when a new connection exceeds it.
 #[derive(Default)]
 pub(super) struct ConnectionSlots {
     open: BTreeMap<u64, Rc<ConnectionSlot>>,
-    /// The number of such connections on all executors together.
+    /// The number of open client connections on all threads together, which the connection limit applies to. A connection stops counting as soon as it is chosen to be closed.
     total_open: Arc<AtomicUsize>,
     /// The number of connections of each client address on this executor. Addresses without any are
     /// absent.
     count_by_client: BTreeMap<IpAddr, usize>,
     next_number: u64,
-    /// The connection number at which the next rotating sample begins.
+    /// The key in `open` at which the next search for a connection to close begins. Each search examines only some connections, so this advances to cover all of them over time.
     sample_from: u64,
 }
 
-/// One connection's share of the connection limit, and the state by which it may be evicted.
+/// The record of one connection that counts towards the connection limit. It holds what is needed to choose a connection to close at that limit, and to tell it to close.
 pub(super) struct ConnectionSlot {
     number: u64,
-    /// The client address for which the connection is counted.
+    /// The client's address. At the connection limit, the address with the most connections is the first to lose an established one.
     pub(super) origin: IpAddr,
     pub(super) usage: Cell<ConnectionUsage>,
     /// True if the connection must close, because a new connection has taken its slot.
     pub(super) is_evicted: Cell<bool>,
-    /// The waker of the connection's task. It bypasses the scheduler's queue, so that an evicted
-    /// connection frees its file descriptor at once.
+    /// Wakes the connection's task when it must close to make room for a new connection. This waker skips the queue that shares time among clients, so that the file descriptor is freed at once.
     pub(super) task: RefCell<Option<Waker>>,
 }
 
@@ -72,8 +69,7 @@ impl ConnectionSlots {
         now: Instant,
     ) -> Option<Rc<ConnectionSlot>> {
         let is_full = self.total_open.fetch_add(1, Ordering::Relaxed) >= limits.max_connections;
-        // An executor without connections has none to evict. It exceeds the limit instead, or it
-        // could never serve a client.
+        // At the connection limit, a thread must close one of its own connections to accept a new one. A thread that has none exceeds the limit instead, or it could never serve a client.
         if is_full && !self.open.is_empty() {
             let min_idle = Duration::from_millis(limits.min_idle_ms);
             let Some(evicted) = self.choose_victim(origin, min_idle, now) else {
@@ -119,12 +115,9 @@ impl ConnectionSlots {
         self.count_by_client.get(&origin).copied().unwrap_or(0)
     }
 
-    /// Chooses the connection to evict for a new connection of `requester`, or returns `None` if
-    /// none may be evicted.
+    /// Chooses the connection to close at the connection limit, to make room for a new one from the address `requester`. Returns `None` if none may be closed.
     ///
-    /// Prefers an unfinished handshake, then a connection of the client with the most connections,
-    /// then an idle connection. If `requester` itself has the most connections, it can evict only
-    /// an idle connection of its own.
+    /// Prefers an unfinished handshake, then a connection of the address with the most connections, then an idle connection. If `requester` itself has the most connections, only an idle connection of its own may be closed.
     fn choose_victim(
         &mut self,
         requester: IpAddr,
@@ -137,8 +130,7 @@ impl ConnectionSlots {
         self.sample_from = rotating.clone().last()?.number + 1;
         let sample = self.open.values().rev().take(SAMPLE_SIZE).chain(rotating);
 
-        // The client with the most connections loses one only if it has at least two more than the
-        // requester.
+        // Find the address with the most connections. Take one from it only if it has at least two more than the new connection's address, or the two would just swap places.
         let top_client = sample
             .clone()
             .map(|slot| slot.origin)
@@ -147,10 +139,7 @@ impl ConnectionSlots {
             .filter(|origin| self.connection_count(*origin) > self.connection_count(requester) + 1);
         let prefers_own = top_client.is_none() && self.connection_count(requester) > 0;
 
-        // Rank by `(is_protected, usage)`, and evict the lowest. The connections of the top client,
-        // or of the requester if there is none, are never protected. Unfinished handshakes of other
-        // clients are protected only if `prefers_own`. A protected connection is evicted only if it
-        // is idle.
+        // Rank each connection by `(is_protected, usage)`; the lowest is closed. A protected connection may be closed only if it is idle. Unprotected are those of the address with the most connections, or of `requester` if no address has clearly more. So are unfinished handshakes, unless `requester` should give up a connection of its own.
         let eviction_rank = |slot: &&Rc<ConnectionSlot>| {
             let usage = slot.usage.get();
             let top_client = top_client.unwrap_or(requester);

@@ -42,8 +42,7 @@ const MIN_STABLE_UPTIME: Duration = Duration::from_millis(200);
 /// The outgoing link to one peer. A dedicated task executes [`run`](PeerLink::run).
 pub(super) struct PeerLink {
     local: Rc<LocalNode>,
-    /// Only a [`ConnectionPurpose::Link`] reports to the server when it goes up or down. The second
-    /// link for urgent messages does not.
+    /// Says whether this is the main connection for Raft messages to the peer ([`ConnectionPurpose::Link`]), or the extra one on which urgent messages bypass a backlog. Only the main one reports through `PeerEvents` when it goes up or down.
     purpose: ConnectionPurpose,
     peer: NodeId,
     /// The `host:port` of the peer, or `None` once the link is removed.
@@ -113,8 +112,7 @@ impl PeerLink {
         let mut failures = FailureLogLimiter::default();
         loop {
             let Some(target) = self.target() else { return };
-            // `ended` is `Some` if the dial or the connection has failed. It is `None` if the
-            // peer's address has changed or the link was removed, and no backoff is needed then.
+            // Dial, and use the connection until it ends. `ended` is `Some` if the dial or the connection has failed, which calls for a backoff before the next dial. It is `None` if the peer's address has changed or the peer was removed.
             let ended = match self.until_retargeted(self.dial(&target)).await {
                 None => None,
                 Some(Err(_)) if self.purpose == ConnectionPurpose::UrgentLink => Some(()),
@@ -175,8 +173,7 @@ impl PeerLink {
         let ended = self.until_retargeted(self.exchange(connection)).await;
 
         self.send_buffer.close();
-        // Report this before the flush. During the flush, a new link to the same peer could come
-        // up, and a late `link_down` would contradict its `link_up`.
+        // Report the link as down before sending its remaining messages below. That takes time, in which a new link to the same peer could come up, and a late `link_down` would contradict its `link_up`.
         self.local.events.link_down(self.peer);
         match &ended {
             Some(cause) => tracing::warn!(peer = %self.peer, %cause, "a link to a peer is down"),
@@ -212,7 +209,7 @@ impl PeerLink {
 
     /// Waits for `pause`, or until a reconnect is requested or the peer's address changes.
     async fn pause(&self, pause: Duration) {
-        // Discard an earlier request to reconnect, so that only a new one shortens this pause.
+        // A request to reconnect may be left over from before the last failure. Discard it, or it would skip this backoff.
         self.reconnect_requested.lower();
         self.until_retargeted(within(pause, self.reconnect_requested.wait())).await;
     }

@@ -11,7 +11,7 @@ use slab::Slab;
 pub(super) struct DenseMap<T> {
     /// The index in `values` of each token.
     slots: HashMap<u64, usize, FixedState>,
-    /// Each value with its token, by which `shrink` updates `slots` when it moves the value.
+    /// The values, each stored with its key. When `shrink` compacts the slab, it needs the key of each moved value to update its index in `slots`.
     values: Slab<(u64, T)>,
 }
 

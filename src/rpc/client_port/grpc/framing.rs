@@ -53,10 +53,9 @@ impl From<FramingError> for service::Error {
 /// Collects the bytes of a body and splits them into messages.
 #[derive(Debug, Default)]
 pub(in crate::rpc::client_port) struct MessageAssembler {
-    /// The unread part of the latest DATA frame, kept without a copy. Always empty if `partial` has
-    /// bytes.
+    /// The unread part of the latest DATA frame, from which messages are sliced without a copy. It is empty whenever `partial` has bytes, because new frames are then appended there.
     frame: Bytes,
-    /// The start of a message that spans several DATA frames.
+    /// The unread bytes, copied into one buffer because a message spans several DATA frames.
     partial: BytesMut,
 }
 

@@ -30,13 +30,13 @@ const MAX_BLOCK_BYTES: usize = 4 * ClientLimits::MAX_HEAD_BYTES;
 /// no allocation.
 const RETAINED_CAPACITY_BYTES: usize = 2 << 10;
 
-/// The filter between the bytes received from a client and `h2`.
+/// Edits a client's HTTP/2 frames before the `h2` crate reads them, to avoid errors that `h2` would raise for real clients. It rewrites header blocks, for example to remove `:authority`, and drops DATA on streams that the client has reset.
 #[derive(Debug)]
 pub(super) struct HeaderFilter {
     frames: FrameParser,
     /// The header of the frame that is being received.
     frame: FrameHead,
-    /// True if the current frame is dropped, and not passed to `h2`.
+    /// True if the current frame is DATA on a stream that the client has reset. Its payload is discarded, because `h2` could treat it as an error of the whole connection.
     is_dropping: bool,
     pub(super) resets: RecentResets,
     /// The header of the HEADERS frame that began the current header block. `None` outside a block.
@@ -129,8 +129,7 @@ impl HeaderFilter {
         }
     }
 
-    /// Handles a frame header: starts or continues a header block, drops DATA on a stream that was
-    /// reset, or passes the header on to `h2`.
+    /// Decides from a frame's header what to do with the frame. HEADERS and CONTINUATION are collected, so that their block can be rewritten as a whole. DATA on a stream that the client has reset is dropped. Any other frame is passed on to `h2`.
     fn begin_frame(&mut self, head: FrameHead, updates: &mut WindowUpdates) {
         self.frame = head;
         self.is_dropping = false;
@@ -138,8 +137,7 @@ impl HeaderFilter {
             self.resets.add(head.stream);
         }
 
-        // An oversized frame is passed on unfiltered, because `h2` closes the connection as soon as
-        // it reads the frame's header.
+        // A frame above the maximum size need not be rewritten or dropped. Pass it on unchanged: `h2` closes the connection as soon as it reads the frame's header.
         let fits = head.len <= MAX_PAYLOAD_BYTES;
         match self.block_head {
             None if head.kind == HEADERS && fits => self.block_head = Some(head),

@@ -29,8 +29,7 @@ use super::headers::HeaderFilter;
 use super::messages::FrameSplitter;
 use crate::rpc::stream::{MaybeTlsStream, TLS_HANDSHAKE};
 
-/// The maximum size of one read from the socket. A connection also stops reading for the rest of
-/// its time slice after this many bytes.
+/// The maximum size of one read from the socket. A connection also yields after reading this many bytes in one poll of its task, so that it cannot starve other connections.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 /// The initial size of the read buffer. It grows to [`READ_AHEAD_BYTES`] once a read fills it.
 const FIRST_READ_BYTES: usize = 4 << 10;
@@ -50,8 +49,7 @@ const MAX_SEND_BUFFER_BYTES: usize = 256 << 10;
 /// cancel the debt of a PING flood.
 const FRAME_COST_BYTES: usize = 32;
 const FRAMES_PER_CALL: usize = 4;
-/// The total cost of control frames (see [`FRAME_COST_BYTES`]) above which a connection counts as
-/// flooded: about 8,000 frames between two of its periodic checks.
+/// The limit on control frames such as PING, each of which counts as [`FRAME_COST_BYTES`]. A client that exceeds it is disconnected for flooding. That takes about 8,000 frames between two of the connection's periodic checks, beyond those that its calls justify.
 const MAX_CONTROL_DEBT_BYTES: usize = 256 << 10;
 /// The maximum number of SETTINGS frames between two periodic checks of the connection. They have a
 /// lower limit than other control frames, because `h2` visits all open streams for each.
@@ -67,16 +65,13 @@ pub(in crate::rpc::client_port) struct CorkedSocket {
     header_filter: HeaderFilter,
     pub(super) splitter: Rc<RefCell<FrameSplitter>>,
     send_buffer: BytesMut,
-    /// The number of bytes read from the socket in this time slice. After [`READ_AHEAD_BYTES`],
-    /// reading waits for the next time slice, so that a busy client does not block the executor.
+    /// The number of bytes read from the socket in the current poll of the connection's task. After [`READ_AHEAD_BYTES`], reading waits for the next poll, so that one client cannot monopolize the thread.
     slice_read_bytes: usize,
-    /// True if a read was postponed by one of this type's own limits. The socket will not wake the
-    /// task for it, so the connection must schedule another time slice itself.
+    /// True if a read was skipped although the socket may have data, for example to let other connections run. No I/O event will wake the task for that data, so the connection must wake itself.
     needs_repoll: bool,
-    /// True while reading is paused, so that new requests stay in the client.
+    /// True while the socket is not read because the server is short of memory for requests. New requests then stay in the client.
     is_paused: bool,
-    /// True while many large requests wait for admission on this executor. See
-    /// [`CorkedSocket::set_overloaded`].
+    /// True while this thread is short of memory for requests, so that the socket is read with smaller buffers. See [`CorkedSocket::set_overloaded`].
     is_overloaded: bool,
     /// The number of bytes read while the send buffer was full, since the client last read
     /// anything. Each received frame may make `h2` queue a response, so reading pauses after
@@ -86,22 +81,18 @@ pub(in crate::rpc::client_port) struct CorkedSocket {
     /// True if a RST_STREAM has arrived since the last [`CorkedSocket::take_reset`], which means
     /// that the client cancelled a call.
     has_reset: bool,
-    /// The cost of the control frames received since the last tick, minus the credit for calls and
-    /// sent bytes. See [`FRAME_COST_BYTES`].
+    /// The score by which a flood of control frames, such as PING, is detected. Each such frame adds [`FRAME_COST_BYTES`], while new calls and bytes sent to the client lower it. The connection is closed if it gets too high, and each periodic check resets it.
     control_debt_bytes: usize,
-    /// The number of RST_STREAM frames that the client may send without adding to
-    /// `control_debt_bytes`. Each stream that it opens earns one, up to `max_streams`, and they
-    /// never expire.
+    /// The number of RST_STREAM frames that the client may still send without counting towards a flood, since cancelling a call is legitimate. Each stream that the client opens adds one, up to `max_streams`. Periodic checks do not reset it.
     free_reset_count: u32,
     max_streams: u32,
     /// The number of SETTINGS frames received since the last tick.
     settings_count: usize,
-    /// The client's activity since the last tick.
+    /// Records whether the client has sent or read anything since the last periodic check, to detect dead clients and those that do not read.
     activity: SocketActivity,
 }
 
-/// What a client has done on its socket between two ticks. The keepalive and the timeout for unread
-/// responses use it.
+/// Says whether a client has sent or read any bytes between two periodic checks of its connection. The keepalive and the timeout for unread responses use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SocketActivity {
     /// True if bytes arrived from the client.
@@ -156,14 +147,13 @@ impl CorkedSocket {
         MAX_SEND_BUFFER_BYTES.saturating_sub(self.send_buffer.len())
     }
 
-    /// Resets the read limit at the start of the connection's time slice.
+    /// Resets the count of bytes read. Call it at the start of each poll of the connection's task, because one poll may read only a limited amount.
     pub(super) fn begin_time_slice(&mut self) {
         self.slice_read_bytes = 0;
         self.needs_repoll = false;
     }
 
-    /// Returns true if a read was postponed, so that the connection must schedule another time
-    /// slice.
+    /// Returns true if a read was skipped although the socket may have data. The caller must then wake its own task, because no I/O event will.
     pub(super) fn needs_repoll(&self) -> bool {
         self.needs_repoll
     }
@@ -174,18 +164,14 @@ impl CorkedSocket {
         self.is_paused = is_paused;
     }
 
-    /// Sets whether many large requests wait for admission on this executor.
+    /// Sets whether this thread is short of memory for requests, in which case the socket is read with smaller buffers.
     ///
-    /// A new connection may send 64 KiB before its stream windows are reduced, and a burst can
-    /// arrive on thousands of connections. So under overload, those first bytes are read in small
-    /// steps until the connection is paused, and no connection keeps its large read buffer between
-    /// two time slices.
+    /// A new connection may send 64 KiB before flow control can slow it down, and thousands of connections may do so at once. So under overload, those first bytes are read in small steps, which lets the connection stop reading early. Also, no connection keeps its large read buffer between two polls of its task.
     pub(super) fn set_overloaded(&mut self, is_overloaded: bool) {
         self.is_overloaded = is_overloaded;
     }
 
-    /// Frees the large read buffer at the end of a time slice, if it is empty and the executor is
-    /// overloaded.
+    /// Frees the large read buffer if it is empty and this thread is short of memory for requests. Call it at the end of each poll of the connection's task, so that thousands of waiting connections do not each keep one.
     pub(super) fn end_time_slice(&mut self) {
         if self.is_overloaded && self.unread.is_empty() && self.read_ahead.len() > FIRST_READ_BYTES
         {
@@ -196,8 +182,7 @@ impl CorkedSocket {
 
     /// Returns true if the client has cancelled a call since this method last returned true.
     pub(super) fn take_reset(&mut self) -> bool {
-        // Wait until `h2` has read all received bytes, or it might not have seen the RST_STREAM
-        // yet.
+        // Report the RST_STREAM only after `h2` has read all buffered bytes. The caller asks `h2` which streams were reset, and would otherwise miss this one.
         self.unread.is_empty() && std::mem::take(&mut self.has_reset)
     }
 
@@ -221,9 +206,7 @@ impl CorkedSocket {
         self.stream.poll_flush(cx)
     }
 
-    /// Returns the client's activity since the last tick, and resets the flood counters. If nothing
-    /// has arrived and nothing is buffered, frees the buffers, so that an idle connection needs
-    /// almost no memory.
+    /// Returns whether the client has sent or read anything since this method last ran, and resets the counters that detect floods of control frames. Call it every `tick_ms`. If nothing has arrived and nothing is buffered, also frees the buffers, so that an idle connection needs almost no memory.
     pub(super) fn tick(&mut self) -> SocketActivity {
         self.control_debt_bytes = 0;
         self.settings_count = 0;
@@ -240,9 +223,7 @@ impl CorkedSocket {
             self.header_filter.shrink();
         }
 
-        // The splitter's state for an ended stream is needed only while `h2` still has bytes of it.
-        // `h2` holds bytes back only while the send buffer is not empty, and for at most
-        // `max_streams` streams.
+        // `splitter` keeps the lengths of each stream's unwritten gRPC messages, which leak if the stream is reset. Drop those of ended streams once `h2` cannot still be holding their data: it holds data back only while the send buffer is not empty, and for at most `max_streams` streams.
         let mut splitter = self.splitter.borrow_mut();
         let drops_ended =
             self.send_buffer.is_empty() || splitter.stream_count() > self.max_streams as usize;
@@ -260,7 +241,7 @@ impl CorkedSocket {
         !self.stream.is_encrypted() && self.read_ahead.first() == Some(&TLS_HANDSHAKE)
     }
 
-    /// Refills the read buffer from the socket, unless reading is paused or has reached a limit.
+    /// Refills the read buffer from the socket. Returns `Pending` without reading if the server is short of memory for requests, if the client keeps sending without reading its responses, or if this poll of the task has read its share.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_paused || self.read_while_full_bytes >= READ_AHEAD_BYTES {
             return Poll::Pending;
@@ -289,8 +270,7 @@ impl CorkedSocket {
 
         self.inspect_frames(read);
         if self.is_flooded() {
-            // Keep these frames from `h2`, so that it spends no time on them. The connection is
-            // closed at the end of this time slice.
+            // The client is flooding the server with control frames such as PING. Do not pass them to `h2`, which would spend time on them. The connection is closed at the end of this poll of its task.
             return Poll::Pending;
         }
 
@@ -348,8 +328,7 @@ impl AsyncRead for CorkedIo {
                 return Poll::Ready(Ok(()));
             }
 
-            // The filter may have consumed all bytes without output. `h2` would take an empty read
-            // for the end of the stream, so read more first.
+            // `header_filter` has produced no bytes, for example because it is still collecting a header block. `h2` would take an empty read for the end of the connection, so read more from the socket first.
             ready!(socket.poll_fill(cx))?;
             if socket.unread.is_empty() {
                 return Poll::Ready(Ok(()));
@@ -374,7 +353,7 @@ impl AsyncWrite for CorkedIo {
         Poll::Ready(Ok(taken))
     }
 
-    /// Does nothing: the connection sends the buffered bytes at the end of its time slice.
+    /// Does nothing, because `h2` flushes on every poll, which would cost a system call per response. The connection instead sends all buffered bytes at once, at the end of each poll of its task.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

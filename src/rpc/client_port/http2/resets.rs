@@ -9,16 +9,16 @@
 //! That time is one tick, the interval of the connection's periodic check, so this module remembers
 //! the stream for at least as long.
 
-/// The ids of the streams that the client has recently reset. It keeps at least the last
-/// `max_streams` of them, since a client cannot have frames in flight for more streams. It is
-/// cleared after a full tick without a reset.
+/// The ids of the streams that the client has recently reset. Late DATA frames on them are dropped, because `h2` could treat those as an error of the whole connection.
+///
+/// At least the last `max_streams` ids are kept, since a client cannot have frames in flight for more streams. All are forgotten when no reset arrives between two periodic checks of the connection.
 #[derive(Debug)]
 pub(super) struct RecentResets {
     /// Two generations of stream ids, each sorted. When `newer` is full, it replaces `older`.
     newer: Vec<u32>,
     older: Vec<u32>,
     max_streams: usize,
-    /// True if a reset has arrived since the last tick.
+    /// True if the client has sent a RST_STREAM since the connection's last periodic check. If not, the next check forgets all stream ids.
     has_new_reset: bool,
 }
 

@@ -40,25 +40,22 @@ pub(super) use queue::QUANTUM;
 #[derive(Default)]
 pub(super) struct ConnectionScheduler(Mutex<FairQueue<Waker>>);
 
-/// A waker that puts its connection in the fair queue. After the connection has ended, its key may
-/// be reused, and a late wake then causes a harmless extra poll of another connection.
+/// A waker that does not wake the connection's task directly, but queues the connection in the scheduler, which shares time fairly among clients. After the connection has ended, its `key` may be reused, and a late wake then causes a harmless extra poll of another connection.
 struct SchedulerWaker {
     scheduler: Arc<ConnectionScheduler>,
     key: usize,
 }
 
-/// Keeps a connection registered in the fair queue, and removes it when dropped.
+/// Removes a connection from the scheduler when dropped, so that a connection that has ended does not keep others waiting.
 struct QueueGuard<'a> {
     scheduler: &'a ConnectionScheduler,
     key: usize,
 }
 
 impl ConnectionScheduler {
-    /// Runs `connection` to completion, polling it only when the fair queue schedules it. `origin`
-    /// is the client address whose share it uses.
+    /// Runs `connection` to completion, but delays its polls so that all client addresses get a fair share of the thread's time. `origin` is the address of its client.
     ///
-    /// `task` must wake the calling task. Only the scheduler and an eviction use it, and such a
-    /// wake polls the connection without waiting in the fair queue.
+    /// `task` must wake the calling task. The scheduler uses it when the connection may run. Waking it directly skips the scheduler's queue, which is done only to close the connection at the connection limit.
     pub(super) async fn run<T>(
         self: &Arc<ConnectionScheduler>,
         origin: IpAddr,
@@ -71,7 +68,7 @@ impl ConnectionScheduler {
 
         let mut is_new = true;
         poll_fn(|_| {
-            // The first poll also waits in the fair queue.
+            // Do not poll a new connection at once. Queue it in the scheduler like a woken one, so that a client gains no extra time by opening connections.
             if mem::take(&mut is_new) {
                 waker.wake_by_ref();
                 return Poll::Pending;
@@ -87,8 +84,7 @@ impl ConnectionScheduler {
 }
 
 impl QueueGuard<'_> {
-    /// Polls the connection once and records how long that took. Returns `Pending` without polling
-    /// if the queue lets other connections go first.
+    /// Polls the connection once, and records how long that took as the estimate for its next poll. Returns `Pending` without polling if the scheduler lets clients with shorter polls go first.
     fn run_time_slice<T>(&self, poll_connection: impl FnOnce() -> Poll<T>) -> Poll<T> {
         let mut queue = self.scheduler.queue();
         if !queue.begin_time_slice(self.key, Waker::wake_by_ref) {
@@ -97,9 +93,7 @@ impl QueueGuard<'_> {
         let is_contended = queue.is_contended();
         drop(queue);
 
-        // If other connections are waiting, they will keep the executor busy, so submit the pending
-        // disk writes now instead of leaving the disk idle. With a single client, submitting later
-        // is better, because the batches get larger.
+        // If connections of several clients are waiting, they will keep this thread busy for a while. So submit the thread's queued disk writes to the kernel now, instead of leaving the disk idle. With a single client, submitting later is better, because the batches get larger.
         if is_contended {
             runtime::submit_writes();
         }

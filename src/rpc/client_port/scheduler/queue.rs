@@ -52,36 +52,28 @@ pub(in crate::rpc::client_port) const QUANTUM: Duration = Duration::from_millis(
 /// The length of a client's turn in the quiet lane (the queue of clients with short time slices).
 /// It is enough for one call on each of a few connections.
 pub(super) const QUIET_QUANTUM: Duration = Duration::from_micros(500);
-/// The longest expected time slice that counts as short, so that the connection's client waits in
-/// the quiet lane, which may overtake other clients. Longer slices mean many calls, or large ones.
+/// The longest expected duration of a poll for which a connection's client gets priority over clients with longer polls. A longer poll means that the connection has many calls, or large ones.
 pub(super) const SHORT_SLICE: Duration = Duration::from_micros(200);
-/// The lower bound of the expected duration of a time slice. It limits the number of connections
-/// released at once, since their next slices may be much longer than expected.
+/// The least time that the scheduler expects one poll of a connection to take. It limits how many connections enter the executor's run queue at once, since their polls may take much longer than expected.
 pub(super) const MIN_SLICE: Duration = Duration::from_micros(20);
 /// The maximum factor by which one measured time slice can raise the expected duration of the next.
 const MAX_GROWTH: u32 = 3;
 
-/// The fair queue of one executor's connections. Each connection has a `T`, in practice its task's
-/// waker. The methods that can let a connection run take a `release` callback, and call it with
-/// that connection's `T`.
+/// Decides in which order the woken connections of one thread are polled, so that each client address gets a fair share of time. Each connection has a `T`, in practice its task's waker. Methods call their `release` callback with that `T` to put the connection in the executor's run queue.
 ///
-/// Invariant: while any connection waits, `released_time` is at least [`RELEASE_WINDOW`]. So at
-/// least one released time slice has yet to begin, and beginning it releases the next connections.
-/// The queue therefore needs no timer.
+/// Invariant: while any connection waits here, the polls in the run queue are expected to take at least [`RELEASE_WINDOW`]. So the run queue is not empty, and the start of its next poll moves more connections there. This queue therefore needs no timer.
 pub(super) struct FairQueue<T> {
     connections: Slab<QueuedConnection<T>>,
     clients: Slab<QueuedClient>,
     /// The key in `clients` of each client address.
     client_keys: BTreeMap<IpAddr, usize>,
-    /// The two queues of clients that wait for their turn, indexed by [`SchedulerLane`]: quiet,
-    /// then busy. A client is in exactly one of them if it has waiting connections, and in neither
-    /// otherwise.
+    /// The two queues of clients that wait to run, indexed by [`SchedulerLane`]: first the clients whose polls are short, then the others. A client is in exactly one of them if it has waiting connections, and in neither otherwise.
     lanes: [VecDeque<ClientTurn>; 2],
-    /// The sequence number of the most recently queued turn.
+    /// The sequence number given to the client that was queued last. Both queues in `lanes` share this counter, so that the numbers show which client has waited longer.
     last_ticket: u64,
-    /// The total expected duration of the time slices that are released and have not begun.
+    /// The total expected duration of the polls that are in the executor's run queue and have not begun. While it is at least `RELEASE_WINDOW`, woken connections wait here instead, where they can still be reordered.
     released_time: Duration,
-    /// The remaining time for which quiet clients may overtake the next busy client.
+    /// The run time that clients with short polls may still use ahead of clients with long polls that have waited longer. It is limited so that the latter are not starved.
     overtake_budget: Duration,
 }
 
@@ -97,11 +89,11 @@ struct QueuedConnection<T> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SchedulingState {
-    /// The connection has not been woken since its last time slice began.
+    /// The connection has not been woken since its last poll began, so it need not be scheduled.
     Idle,
-    /// The connection was woken, and waits in the fair queue.
+    /// The connection was woken, but the scheduler has not put its task in the executor's run queue yet.
     Waiting,
-    /// The connection is in the executor's run queue, and adds this much to `released_time`.
+    /// The connection's task is in the executor's run queue. Holds the expected duration of its poll, which is subtracted from `released_time` again when the poll begins.
     Released(Duration),
 }
 
@@ -113,13 +105,12 @@ struct QueuedClient {
     waiting: VecDeque<usize>,
 }
 
-/// One of the two queues in which clients wait for their turn to run.
+/// Selects one of the two queues of clients that wait to be polled. They are separate so that a client with little work need not wait behind clients with much.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SchedulerLane {
-    /// For clients whose time slices are short. They may overtake busy clients for a limited time.
+    /// The queue for clients whose polls are short. For a limited time, they may run ahead of the clients in the other queue.
     Quiet,
-    /// For clients whose time slices are long, or whose last turn ended while connections still
-    /// waited.
+    /// The queue for clients whose polls are long, or that used up their run time while more of their connections were waiting.
     Busy,
 }
 
@@ -132,8 +123,7 @@ struct ClientTurn {
     /// A sequence number from a counter that both queues share. Of the two clients at their fronts,
     /// the one with the lower number has waited longer.
     ticket: u64,
-    /// The run time that the client has left in this turn. It starts at [`QUIET_QUANTUM`] or
-    /// [`QUANTUM`], and the expected duration of each time slice is subtracted from it.
+    /// The run time that the client may still use before it must queue again behind other clients. It starts at [`QUIET_QUANTUM`] or [`QUANTUM`], depending on the queue, and each poll reduces it by its expected duration.
     remaining: Duration,
 }
 
@@ -187,16 +177,14 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Schedules a time slice for a connection. Does nothing if one is already scheduled, or the
-    /// connection was removed.
+    /// Schedules one poll of a connection: calls `release` at once if the executor's run queue is short, and queues the connection otherwise. Does nothing if a poll is already scheduled, or the connection was removed.
     pub(super) fn wake(&mut self, key: usize, release: impl FnOnce(&T)) {
         let Some(connection) = self.connections.get_mut(key) else { return };
         if connection.state != SchedulingState::Idle {
             return;
         }
         if self.released_time < RELEASE_WINDOW {
-            // The run queue has room, which means that no connection is waiting. So letting this
-            // one run at once is fair.
+            // Connections wait in this scheduler only while the executor's run queue is full. It is not, so this connection can go there at once without overtaking another.
             return release(self.mark_released(key, SchedulerLane::Busy));
         }
 
@@ -210,14 +198,9 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Returns true if the connection may run now, and then refills the executor's run queue with
-    /// waiting connections. A connection that is polled without having been released to the run
-    /// queue, for example on eviction, may run too, and keeps its place in the fair queue.
+    /// Decides whether a connection whose task is being polled may run now. If so, returns true, and moves waiting connections to the executor's run queue in its place. A connection that was woken without the scheduler, for example to be closed, may run too, and keeps its place in this queue.
     ///
-    /// Returns false if the connection must let quiet clients (those with short time slices) go
-    /// first. The executor polls for I/O between two time slices, when the next slice is already in
-    /// the run queue. If that slice is long, the quiet clients that the I/O has woken would wait
-    /// for all of it. So they are released, and the connection is released again behind them.
+    /// Returns false if the connection's poll is expected to be long, and clients with short polls should go first. The executor checks for I/O between two polls, when the next task is already in its run queue, so clients that the I/O has just woken would wait for that whole poll. Instead they are put in the run queue, and this connection is queued again behind them.
     pub(super) fn begin_time_slice(&mut self, key: usize, mut release: impl FnMut(&T)) -> bool {
         let SchedulingState::Released(cost) = self.connections[key].state else { return true };
         if cost >= RELEASE_WINDOW && self.quiet_may_overtake() {
@@ -233,25 +216,21 @@ impl<T> FairQueue<T> {
         true
     }
 
-    /// Updates the expected duration of a connection's time slices with a measured one.
+    /// Updates the expected duration of a connection's polls with the measured `duration` of one.
     ///
-    /// The measurement includes any time for which the kernel ran another thread. One such outlier
-    /// must not make a quiet client count as busy, or let other clients overtake it for that long,
-    /// so the growth per slice is limited.
+    /// The measurement includes any time for which the kernel ran another thread. One such outlier must not cost a client the priority that short polls get, or let other clients overtake it for that long. So the estimate can grow only by a limited factor per poll.
     pub(super) fn end_time_slice(&mut self, key: usize, duration: Duration) {
         let connection = &mut self.connections[key];
         let average = (connection.cost + duration) / 2;
         connection.cost = average.clamp(MIN_SLICE, MAX_GROWTH * connection.cost);
     }
 
-    /// Returns whether connections wait, and several clients are connected.
+    /// Returns true if several client addresses are connected and some connection waits to be polled, so that the thread will stay busy for a while.
     pub(super) fn is_contended(&self) -> bool {
         self.clients.len() > 1 && self.next_lane().is_some()
     }
 
-    /// Subtracts `cost`, the expected duration of a time slice that has left the run queue, from
-    /// `released_time`. Then releases waiting connections until [`RELEASE_WINDOW`] is reached
-    /// again.
+    /// Records that a poll with the expected duration `cost` has left the executor's run queue. Then moves waiting connections to the run queue, until the polls in it are again expected to take [`RELEASE_WINDOW`].
     fn refill_window(&mut self, cost: Duration, mut release: impl FnMut(&T)) {
         self.released_time -= cost;
         while self.released_time < RELEASE_WINDOW
@@ -261,14 +240,12 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Marks a connection as released, and charges its expected time slice to the release window.
-    /// Returns its task, which the caller must pass to the `release` callback.
+    /// Records that a connection enters the executor's run queue, and adds the expected duration of its poll to `released_time`. Returns its task, which the caller must wake through the `release` callback.
     fn mark_released(&mut self, key: usize, lane: SchedulerLane) -> &T {
         let connection = &mut self.connections[key];
         connection.state = SchedulingState::Released(connection.cost);
         self.released_time += connection.cost;
-        // After a busy client's time slice, quiet clients may overtake the next busy client for as
-        // long as that slice takes. Each of their own slices uses up part of that time.
+        // After a poll from the queue of clients with long polls, clients with short polls may go first for as long as that poll is expected to take. Each short poll uses up part of that time, so the clients with long polls keep at least half of theirs.
         self.overtake_budget = match lane {
             SchedulerLane::Quiet => self.overtake_budget.saturating_sub(connection.cost),
             SchedulerLane::Busy => connection.cost,
@@ -276,8 +253,7 @@ impl<T> FairQueue<T> {
         &connection.task
     }
 
-    /// Returns the lane (the queue of quiet or of busy clients) whose first client runs next, or
-    /// `None` if no connection waits.
+    /// Returns which of the two queues of clients runs next, or `None` if both are empty. The client that has waited longest goes first, except that clients with short polls may overtake for a limited time.
     fn next_lane(&self) -> Option<SchedulerLane> {
         match self.lanes.each_ref().map(VecDeque::front) {
             [None, None] => None,
@@ -290,13 +266,12 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Returns true if a client waits in the quiet lane, and may still overtake the busy lane.
+    /// Returns true if a client with short polls is waiting, and such clients still have time left to run ahead of the clients with long polls.
     fn quiet_may_overtake(&self) -> bool {
         !self.lanes[SchedulerLane::Quiet as usize].is_empty() && !self.overtake_budget.is_zero()
     }
 
-    /// Dequeues the next connection of the first client in `lane`, and marks it as released.
-    /// Returns its task, which the caller must pass to the `release` callback.
+    /// Takes the oldest waiting connection of the first client in the queue `lane`, and records that it enters the executor's run queue. Returns its task, which the caller must wake through the `release` callback.
     fn pop(&mut self, lane: SchedulerLane) -> &T {
         let turns = &mut self.lanes[lane as usize];
         let turn = turns.front_mut().expect("the lane has the next turn");
@@ -306,9 +281,7 @@ impl<T> FairQueue<T> {
         let cost = self.connections[key].cost;
         turn.remaining = turn.remaining.saturating_sub(cost);
 
-        // A time slice cannot be preempted, so the client's turn ends with the slice that brings
-        // `remaining` closest to zero, assuming that the next slice costs as much as this one. A
-        // client that still has waiting connections then queues again, behind the busy clients.
+        // A poll cannot be preempted, so a client's run time is rounded to whole polls: it stops when less than half of this poll's expected duration is left. If it still has waiting connections, it goes to the back of the queue for clients with much work.
         if waiting.is_empty() {
             turns.pop_front();
         } else if let Some(ended) = turns.pop_front_if(|turn| turn.remaining < cost / 2) {
@@ -317,7 +290,7 @@ impl<T> FairQueue<T> {
         self.mark_released(key, lane)
     }
 
-    /// Queues a client at the back of `lane`, with the full run time that a turn in that lane gets.
+    /// Appends a client to the queue `lane`. Once it reaches the front, its connections may run for that queue's fixed time before the next client's do.
     fn join_lane(&mut self, lane: SchedulerLane, client: usize) {
         let remaining = match lane {
             SchedulerLane::Quiet => QUIET_QUANTUM,
@@ -331,11 +304,9 @@ impl<T> FairQueue<T> {
         });
     }
 
-    /// Removes a waiting connection from the queue, and removes its client from the queues of
-    /// waiting clients if no other connection of the client waits.
+    /// Removes a waiting connection that has ended. If its client has no other waiting connection, also removes the client from its queue.
     ///
-    /// The searches begin at the back, because a connection that ends has often just woken itself
-    /// in its last time slice.
+    /// The searches begin at the back, because a connection that ends has often just woken itself in its last poll, and so was queued recently.
     fn withdraw(&mut self, client: usize, key: usize) {
         let waiting = &mut self.clients[client].waiting;
         let position = waiting.iter().rposition(|other| *other == key);

@@ -102,12 +102,11 @@ pub(super) struct HelloResponse {
     pub(super) version: u16,
     /// The acceptor's cluster.
     pub(super) cluster: Option<ClusterId>,
-    /// The acceptor.
+    /// The id of the server that sends this response.
     pub(super) node: NodeId,
     /// The latest store format that the acceptor supports.
     pub(super) latest_format: StoreFormat,
-    /// The member from whose data the acceptor's cluster was recovered. Present if and only if the
-    /// rejection is [`HandshakeRejection::Fenced`].
+    /// Set if a forced recovery has replaced the dialer's cluster with the responding server's: the member of the old cluster from whose data the new one was created. Present if and only if the rejection is [`HandshakeRejection::Fenced`].
     pub(super) predecessor: Option<PredecessorLog>,
 }
 
@@ -126,8 +125,7 @@ pub(super) enum HandshakeRejection {
     Busy = 5,
     /// The dialer presented the certificate of a client, not of a member.
     Certificate = 6,
-    /// The dialer's cluster has been replaced: a forced recovery has created the acceptor's cluster
-    /// from the member that the dialer expects.
+    /// The dialer's cluster is obsolete. A forced recovery has created a new cluster from the data of the member that it dialed, and the responding server belongs to that one.
     Fenced = 7,
 }
 
@@ -220,8 +218,7 @@ impl PeerHello {
         }
     }
 
-    /// Describes the dialer if it is a member of a cluster other than `ours`, and asks for a link.
-    /// Returns `None` otherwise.
+    /// Returns the dialer's identity if it belongs to a cluster other than `ours`, and wants to send Raft messages. The caller then checks whether a forced recovery has replaced that cluster with this one. Returns `None` for any other dialer.
     pub(super) fn foreign_dial(
         &self,
         ours: Option<ClusterId>,
@@ -277,8 +274,7 @@ impl HelloResponse {
         Ok(HelloResponse { rejection, version, cluster, node, latest_format, predecessor })
     }
 
-    /// Returns the acceptor's cluster, if that has replaced the dialer's cluster by a forced
-    /// recovery.
+    /// Returns the responding server's cluster, if the response says that a forced recovery has created it to replace the dialer's. The dialer's cluster is then obsolete.
     pub(super) fn successor(&self) -> Option<SuccessorCluster> {
         Some(SuccessorCluster { cluster: self.cluster?, predecessor: self.predecessor? })
     }
@@ -290,8 +286,7 @@ impl HelloResponse {
                 "it speaks version {} of the peer protocol, this node version {PROTOCOL_VERSION}",
                 self.version
             ),
-            // Either server may have the only valid data, so the message must not advise deleting
-            // any.
+            // The two servers belong to different clusters, and either may hold the only valid data. So the message must not advise deleting a data directory.
             HandshakeRejection::Cluster | HandshakeRejection::Fenced => match self.cluster {
                 Some(theirs) => format!(
                     "it belongs to another cluster, {theirs}; correct the address, or stop the \
