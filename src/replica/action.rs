@@ -167,8 +167,7 @@ pub enum ShutdownReason {
     /// This server has restored data, and has now bootstrapped or discovered its cluster. The
     /// process restarts to enter it.
     Bootstrapped(Box<BootstrappedCluster>),
-    /// This server has no entry, snapshot or vote, and abandons its cluster. The process restarts
-    /// as a new server, which belongs to the given cluster, if any.
+    /// The cluster that this server was joining has lost all its data, and this server has no log entry, snapshot or vote to lose. The process restarts with a new node id, as a server of the given replacement cluster, or of no cluster if `None`.
     RestartEmpty(Option<ClusterId>),
 }
 
@@ -228,10 +227,9 @@ pub enum TraceStep {
     /// After the entry at this index, the store had these hashes: first that of its keys, then that
     /// of its history.
     Hashed(Index, StateHash, StateHash),
-    /// A local snapshot begins, and opens a view: a paginated read of the store at one revision.
+    /// This server begins to write a snapshot, and has opened a paginated read of its store at one revision.
     ViewOpened,
-    /// The local snapshot has read a page with these key versions. For the last page only, the
-    /// second field holds the snapshot's first readable revision and its last revision.
+    /// The snapshot that this server is writing has read another page of the store, with these key versions. For the last page, the second field holds the oldest and the newest revision in the snapshot; otherwise it is `None`.
     ViewPageRead(Vec<Version>, Option<(Revision, Revision)>),
     /// The replica creates a cluster with this first entry.
     Bootstrapping(HardState, Entry),
@@ -264,7 +262,7 @@ pub enum ReplicaEvent {
     MemberChangeProposed {
         /// The new configuration.
         target: Configuration,
-        /// The reason, in words.
+        /// A human-readable explanation of why the leader changes the membership.
         reason: String,
     },
     /// A client has requested the removal of the given member, or of this server if `None`.
@@ -288,7 +286,7 @@ pub enum ReplicaEvent {
     BadMessage {
         /// The sender.
         from: NodeId,
-        /// The cause.
+        /// The text of the decoding or validation error.
         cause: String,
     },
     /// Gossip has reported a change of a member.
@@ -304,7 +302,7 @@ pub enum ReplicaEvent {
     BadGossip {
         /// The sender.
         from: String,
-        /// The cause.
+        /// The text of the error with which gossip rejected the message.
         cause: String,
     },
     /// This server has neither joined nor bootstrapped a cluster yet, for this reason.
@@ -339,11 +337,11 @@ pub enum ReplicaEvent {
     },
     /// The data that this server is loading exceeds its memory limit.
     Oversized {
-        /// The memory of the keys so far.
+        /// The bytes of memory that the current keys and values loaded so far take.
         key_bytes: usize,
         /// The memory of the keys' history so far.
         history_bytes: usize,
-        /// The limit.
+        /// The configured memory limit of this server.
         max_memory_bytes: usize,
     },
     /// This server, the only voter, has dropped the history before this revision in order to start
@@ -403,7 +401,7 @@ pub enum ReplicaEvent {
     FinalizingUpgrade(StoreFormat),
     /// Another live server has the same name as this server.
     DuplicateName {
-        /// The name.
+        /// The node name that both servers use.
         name: String,
         /// The address of the other server.
         at: String,
@@ -417,11 +415,11 @@ pub enum ReplicaEvent {
     },
     /// A member of another cluster responds at the address of a seed or a member.
     ForeignMember {
-        /// The name of the foreign member.
+        /// The node name of the responding server, which belongs to the other cluster.
         name: String,
-        /// The address that the foreign member advertises.
+        /// The address that the other cluster's server advertises.
         at: String,
-        /// The cluster of the foreign member.
+        /// The id of the other cluster.
         cluster: ClusterId,
     },
     /// A client of this server has requested a change of the member that has this id in etcd's API.
@@ -433,11 +431,10 @@ pub enum ReplicaEvent {
     JoinRejected {
         /// The name of the rejected server.
         name: String,
-        /// The reason, in words.
+        /// A human-readable explanation of why the server cannot join.
         reason: String,
     },
-    /// This leader has a new address. It records no new addresses in the log until the member with
-    /// this name responds or is removed.
+    /// This leader runs at another address than the Raft configuration records, so it may be running on a copy of another member's data directory. To keep such a copy from dialing the original cluster, it records no new addresses until the member with this name responds or is removed.
     AddressChangeBlocked(String),
     /// A learner has caught up, but is not promoted while a voter is lagging.
     PromotionBlocked {
@@ -448,7 +445,7 @@ pub enum ReplicaEvent {
     },
     /// A server wants to join with the name of a live member.
     NameTaken {
-        /// The name.
+        /// The node name that the live member already uses.
         name: String,
         /// The id of the server that wants to join.
         id: NodeId,

@@ -26,7 +26,7 @@ pub struct FlagNames {
     pub confirm_joins: &'static str,
     /// The steps to join a cluster.
     pub to_join: &'static str,
-    /// The steps to create a cluster.
+    /// The sentence fragment that tells the operator which flags create a new cluster.
     pub to_create: &'static str,
     /// The flags that turn TLS on.
     pub tls: &'static str,
@@ -62,10 +62,9 @@ pub enum AdviceNote {
     /// The server has a new, unconfirmed address, so its data directory may be a copy of a running
     /// member's.
     UnconfirmedAddress,
-    /// The server has a new, unconfirmed address, and its cluster has removed it.
+    /// The server started at another address than its log records, and another member has told it that it was removed from the cluster. The operator must add it as a new member, not force a new cluster.
     Removed,
-    /// The server serves at a new address, and omits the client addresses of the members that it
-    /// has not reached since.
+    /// The server was restarted at a new address, and has not reached all members since. Its member list omits the client addresses of the unreached members: if it runs on a copied data directory, those would lead clients to the original cluster.
     IncompleteAddressList,
     /// The server advertises an address that its machine does not have, so its settings may predate
     /// a move.

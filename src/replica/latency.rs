@@ -36,7 +36,7 @@ const SLOW_REPORT_MS: u64 = 30_000;
 /// time in which it was not by this much. A burst of writes, or a snapshot on one of several equal
 /// disks, stays below this limit.
 const BOTTLENECK_MS: u64 = 2_000;
-/// The most time that one sample adds to, or subtracts from, `bottleneck_ms`.
+/// The most time that one check adds to or subtracts from `bottleneck_ms`, the time for which commits have waited for this leader's disk. So one long gap between two checks cannot cause a leadership transfer.
 const MAX_SAMPLE_MS: u64 = 50;
 
 /// The latency measurements of this server's disk and links, and the pauses of its process.
@@ -48,14 +48,13 @@ pub(crate) struct LatencyMonitor {
     due_ms: Option<u64>,
     /// The start of the last pause of the process.
     paused_at_ms: u64,
-    /// The end of the last pause of the process.
+    /// The time at which the process resumed after its last pause, which a late timer has revealed. The pause is excluded from the latency of a disk write that completes just then.
     resumed_at_ms: u64,
     /// The start of the durable write of the log that is in flight.
     flush_began_ms: Option<u64>,
     /// The duration of the last completed durable write of the log.
     last_flush_ms: u64,
-    /// The time for which this leader's disk was the bottleneck of the cluster, minus the time for
-    /// which it was not.
+    /// The time for which commits have waited for this leader's disk, minus the time for which they have not. Once it exceeds `BOTTLENECK_MS`, the leader transfers leadership.
     bottleneck_ms: u64,
     /// The time at which `bottleneck_ms` was last updated.
     sampled_ms: u64,
@@ -66,7 +65,7 @@ pub(crate) struct LatencyMonitor {
     slow_link_until_ms: u64,
     /// The value of `slow_components` at the last report. Only changes are logged.
     logged: SlowComponents,
-    /// Statistics of the client calls that this server has completed.
+    /// The latency histogram of this server's client calls, which is included in its status reports to the other members.
     traffic: TrafficStats,
 }
 
@@ -88,8 +87,7 @@ impl LatencyMonitor {
         self.traffic = traffic;
     }
 
-    /// Records the time by which the driver must call again. A later call shows that the process
-    /// was paused.
+    /// Records the time by which the event loop must call the replica again. If that call comes more than `MAX_LATE_MS` late, the process was paused, and the pause is excluded from the timeouts.
     pub(crate) fn expect_call(&mut self, due_ms: u64) {
         self.due_ms = Some(due_ms);
     }
@@ -120,8 +118,7 @@ impl LatencyMonitor {
         self.last_flush_ms = took_ms;
     }
 
-    /// Records whether commits currently wait for this leader's disk. Returns true, and starts
-    /// counting again, once they have mostly done so for `BOTTLENECK_MS`.
+    /// Records whether writes currently wait for this leader's disk, although a majority has stored them. Returns true if the leader should transfer leadership, because the time with such waits exceeds the time without by `BOTTLENECK_MS`. The count then restarts.
     pub(crate) fn sample_bottleneck(
         &mut self,
         is_bottleneck: bool,
@@ -135,8 +132,7 @@ impl LatencyMonitor {
             return false;
         }
 
-        // Among equally slow disks, each is the last to finish for a few writes, so the limit grows
-        // with the disk latency.
+        // If all members' disks are equally slow, the leader's is sometimes the last to finish just by chance. So the slower the disks, the longer the leader waits before it transfers leadership.
         self.bottleneck_ms += sample_ms;
         let is_lasting = self.bottleneck_ms >= BOTTLENECK_MS + timing.voting_ms();
         if is_lasting {

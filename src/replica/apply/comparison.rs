@@ -38,26 +38,24 @@ const PAGE_PAUSE_MS: u64 = 2;
 /// The base time for which the leader waits for the members' hashes. It grows with the size of the
 /// store.
 const RESPONSE_TIMEOUT_MS: u64 = 15_000;
-/// The base pause before the leader repeats a comparison that has left an alarm or a diverged
-/// member.
+/// The pause before the leader compares the members' store hashes again, after a comparison that raised the alarm `CORRUPT` or found a member with a different hash. The estimated time to hash the store is added to it.
 const REPEAT_PAUSE_MS: u64 = 2_000;
 /// `RESPONSE_TIMEOUT_MS` and `REPEAT_PAUSE_MS` each grow by a millisecond per this many bytes of
 /// the store. Actual hashing is several times faster.
 const BYTES_PER_MS: usize = 8 << 10;
-/// The time for which the agreement of a majority counts as recent.
+/// The time for which a successful comparison of the members' store hashes stays valid. A server that wants to replace its corrupt data from this cluster is accepted only if a majority has reported the same hash within this time.
 const RECENT_AGREEMENT_MS: u64 = 30_000;
 /// The interval at which the leader resends an unanswered hash request, and a follower resends the
 /// report that its store is corrupt.
 const RESEND_INTERVAL_MS: u64 = 1_000;
 
-/// The state of this server in hash comparisons, as a member and as the leader.
+/// The state of the corruption check in which the leader compares the hashes of all members' stores. The fields up to `report_at_ms` are used on every member, the rest only on the leader.
 #[derive(Debug, Default)]
 pub(super) struct StoreComparison {
-    /// The leader that has requested a hash, and the index that this member must apply before it
-    /// can compute it.
+    /// A request for this member's store hash that must wait: the requesting leader, and the log index to apply before hashing.
     pending_request: Option<(NodeId, Index)>,
     hashing: Option<HashJob>,
-    /// The last hash that this member sent. It is cleared when the leader's outcome arrives.
+    /// The last store hash that this member sent to the leader. It is kept to answer a resent request, and to compare with the majority's hash once the leader announces that.
     last_response: Option<StoreHash>,
     /// The time of the last hash request, or of the start of the process.
     requested_ms: u64,
@@ -68,17 +66,15 @@ pub(super) struct StoreComparison {
     /// The earliest time at which this follower reports its corrupt store to the leader again.
     report_at_ms: u64,
 
-    /// The comparison that this leader runs.
+    /// The corruption check for which this leader is collecting the members' store hashes, if one is in progress.
     round: Option<ComparisonRound>,
-    /// This leader repeats no comparison before this time.
+    /// The earliest time at which this leader compares the store hashes again because of an alarm or a diverged member. Periodic and requested comparisons ignore it.
     repeat_at_ms: u64,
-    /// The time at which this leader last saw a majority agree.
+    /// The time at which this leader last found that a majority of the voters has the same store hash.
     agreed_ms: Option<u64>,
-    /// Set if a comparison should start now. A server with corrupt data wants a new copy from this
-    /// cluster, and waits until a majority has agreed on a hash.
+    /// Set if this leader should compare the members' store hashes now, without waiting for the periodic check. That happens when a server asks to replace its corrupt data from this cluster, which is allowed only once a majority has reported the same hash.
     is_requested: bool,
-    /// The members whose stores differed or were corrupt. They may return from a restart with the
-    /// same corruption, so they are compared again.
+    /// The members that reported a corrupt store, or another store hash than the majority. A restart may not cure that, so the leader repeats the hash comparison while any of them is connected, until its hash matches.
     suspects: BTreeSet<NodeId>,
     /// The requests for snapshot chunks, by follower, that are held back while the stores differ
     /// and no hash has a majority.
@@ -95,7 +91,7 @@ struct HashJob {
     continue_at_ms: u64,
 }
 
-/// A comparison for which this leader is collecting the members' hashes.
+/// One run of the corruption check on the leader, which collects every connected member's hash of its store as of the log entry at `index`.
 #[derive(Debug)]
 struct ComparisonRound {
     index: Index,
@@ -124,12 +120,12 @@ impl<R> StoreApplier<R> {
         self.comparison.alarm != CorruptionAlarm::None || self.store.is_corrupt()
     }
 
-    /// Returns whether the hashes of a majority have agreed recently.
+    /// Returns whether a majority of the voters has reported the same store hash within `RECENT_AGREEMENT_MS`. Only then may a server with corrupt data replace it from this cluster.
     pub(crate) fn has_agreed(&self, now_ms: u64) -> bool {
         self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_AGREEMENT_MS)
     }
 
-    /// Makes a comparison due at once, unless one is in progress.
+    /// Makes the leader compare the members' store hashes now instead of at the next periodic check, unless it is already doing so.
     pub(crate) fn request_comparison(&mut self) {
         self.comparison.is_requested |= self.comparison.round.is_none();
     }
@@ -177,7 +173,7 @@ impl<R> StoreApplier<R> {
             if round.waiting.is_empty() || now_ms >= round.deadline_ms {
                 return self.end_round(cx, now_ms);
             } else if now_ms >= round.resend_at_ms {
-                // A reconnect may have lost the request or the response.
+                // Resend the hash request to the members that have not responded, because a broken connection may have lost the request or the response.
                 round.resend_at_ms = now_ms + RESEND_INTERVAL_MS;
                 let index = round.index;
                 let me = cx.leadership.local;
@@ -192,8 +188,7 @@ impl<R> StoreApplier<R> {
         None
     }
 
-    /// Returns whether the leader should begin a comparison: one was requested, an earlier problem
-    /// is unresolved, or the periodic check is due.
+    /// Returns whether the leader should begin to compare the members' store hashes. That is the case on request, when the periodic check is due, and after a pause while the alarm `CORRUPT` is raised or a member that had a wrong hash is connected.
     fn is_round_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
         let StoreComparison { requested_ms, repeat_at_ms, is_requested, suspects, .. } =
             &self.comparison;
@@ -254,8 +249,7 @@ impl<R> StoreApplier<R> {
             return;
         }
 
-        // The outcome of a round clears the stored response. If one is still stored for this index,
-        // the leader has resent its request, and gets the same response.
+        // If this member has already sent its hash for this index, the leader has resent its request. Repeat the stored response, because the store may have moved past that index.
         if let Some(response) = last_response.filter(|response| response.index == index.0) {
             return self.send_hash(leader, index, response.hash.map(StateHash), cx);
         }
@@ -356,7 +350,7 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Evaluates the hashes of the round, and sends the outcome to the other members.
+    /// Ends the collection of the members' store hashes. Determines which hash has a majority and whether to raise the alarm `CORRUPT`, and sends that outcome to the other members.
     fn end_round(
         &mut self,
         cx: &mut ReplicaContext<'_, R>,
@@ -372,8 +366,7 @@ impl<R> StoreApplier<R> {
             cx.raft.is_majority(agrees)
         });
 
-        // A round without a majority and without conflicting hashes proves nothing, so an existing
-        // alarm stays.
+        // If too few members sent a hash to form a majority, and none of the hashes conflict, the comparison proves nothing. An existing `CORRUPT` alarm then stays raised.
         let alarm = match agreed {
             Some(_) => CorruptionAlarm::None,
             None if hashes.len() > 1 => CorruptionAlarm::NoMajorityHash,
@@ -409,8 +402,7 @@ impl<R> StoreApplier<R> {
         Some(outcome)
     }
 
-    /// Adopts the alarm in the leader's outcome of a comparison. Returns the requests for snapshot
-    /// chunks that were held back, which the caller must submit again.
+    /// Raises or clears the alarm `CORRUPT` according to the leader's comparison of the store hashes. Returns the followers' requests for snapshot chunks that were postponed while no hash had a majority. The caller must submit them again.
     pub(crate) fn adopt_alarm(
         &mut self,
         outcome: HashCheckOutcome,

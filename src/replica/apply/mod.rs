@@ -81,9 +81,9 @@ struct ApplyBacklog<R> {
     entries: VecDeque<BacklogEntry<R>>,
     /// The size of the entries.
     len_bytes: usize,
-    /// The remaining budget of the current millisecond, in units of store work.
+    /// The units of work (visited keys and copied bytes) that applying entries may still do in this millisecond. At 0, apply pauses, so that Raft and reads can run.
     remaining_work: u64,
-    /// The time at which apply gets its next budget.
+    /// The start of the next millisecond, when `remaining_work` is refilled and a paused apply continues.
     resume_at_ms: u64,
 }
 
@@ -108,7 +108,7 @@ impl<R> ApplyBacklog<R> {
         ApplyBacklog { entries: VecDeque::new(), len_bytes: 0, remaining_work: 0, resume_at_ms: 0 }
     }
 
-    /// Resets the remaining work to `budget`, at most once per millisecond.
+    /// Refills `remaining_work` to `budget` if a new millisecond has begun. That limits the work of applying entries per millisecond, so that Raft and reads can run in between.
     fn renew_budget(&mut self, budget: u64, now_ms: u64) {
         if now_ms >= self.resume_at_ms {
             self.resume_at_ms = now_ms + 1;
@@ -193,8 +193,7 @@ impl<R> StoreApplier<R> {
         self.backlog.len_bytes
     }
 
-    /// Returns an upper bound on the bytes that this server's writes in the backlog copy from
-    /// existing values.
+    /// Returns an upper bound on the bytes of existing values that this server's committed but unapplied writes will copy (puts with `ignore_value`). Those bytes need memory, but are not part of the entries' size.
     pub(crate) fn copied_bytes(&self) -> usize {
         self.backlog.entries.iter().map(|committed| committed.copied_bytes).sum()
     }
@@ -231,19 +230,15 @@ impl<R> StoreApplier<R> {
         });
     }
 
-    /// Renews the work `budget` if a new millisecond has begun. Returns whether an entry can be
-    /// applied now.
+    /// Returns whether a committed entry is waiting, and may be applied now. Apply may do `budget` units of work per millisecond; this call refills that allowance if a new millisecond has begun.
     pub(crate) fn poll_budget(&mut self, budget: u64, now_ms: u64) -> bool {
         self.backlog.renew_budget(budget, now_ms);
         let is_waiting = self.is_scanning() || self.store.is_sorting();
-        // A backup can begin only between two entries. An entry that starts on the last quarter of
-        // the budget would probably pause in the middle and delay the backup, so it waits for the
-        // next budget.
+        // Do not start an entry with less than a quarter of this millisecond's work limit left. Apply would probably pause in the middle of it, which delays backups: they can begin only between two entries.
         self.backlog.remaining_work > budget / 4 && self.has_backlog() && !is_waiting
     }
 
-    /// Applies the first entry of the backlog until the budget is spent, and responds to the
-    /// requests that complete.
+    /// Applies the oldest unapplied entry, and responds to the requests whose commands complete. If this millisecond's work limit is reached first, the rest of the entry stays queued for the next call.
     pub(crate) fn apply_next(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -299,8 +294,7 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Applies commands of an entry until it is complete or the budget is spent. Returns the
-    /// results that clients of this server wait for.
+    /// Applies the commands of an entry until none is left, or this millisecond's work limit is reached. Returns the reply handle and the result of each completed command that came from a client of this server.
     fn apply_commands(
         &mut self,
         committed: &mut BacklogEntry<R>,
@@ -316,7 +310,7 @@ impl<R> StoreApplier<R> {
             let applied = if self.store.is_paused() {
                 self.store.resume(until)
             } else {
-                // The store builds a response only if a requester waits for it here.
+                // Build a transaction's response only if this server must deliver it: to its own client, or to a follower that cannot apply the entry because its disk is full.
                 let responds = waiters.front().is_some_and(|(at, waiter)| {
                     at == applied_count
                         && matches!(waiter, WriteWaiter::Local(_) | WriteWaiter::Delegated { .. })

@@ -16,8 +16,7 @@ use crate::replica::log::LogRequest;
 /// The store counts as shrunk once its peak size is this many times its current size. The extra
 /// snapshot then costs little compared with the writes that led to the peak.
 const PEAK_FACTOR: u64 = 4;
-/// The time for which the store must stay small before its files are shrunk too. Under load, a
-/// compacted history soon grows back.
+/// The time for which the store must stay far below its peak size before an early snapshot is taken to reclaim disk space. Under load, the store shrinks at each compaction and soon grows back, which is not worth a snapshot.
 const LASTING_MS: u64 = 2_000;
 /// The least time between two snapshots that shrink the files. Otherwise a store that grows and
 /// shrinks repeatedly would recreate its log segments each time.
@@ -26,13 +25,13 @@ const INTERVAL_MS: u64 = 30_000;
 /// Tracks the peak size of the store, to decide when the files should shrink.
 #[derive(Debug)]
 pub(super) struct ShrinkSchedule {
-    /// The files do not shrink after a peak below this size, because that is not worth a snapshot.
+    /// No early snapshot is taken to reclaim disk space if the store's peak size was below this, because it would free too little.
     min_peak_bytes: u64,
-    /// The largest size of the store since the files last shrank.
+    /// The largest size of the store since disk space was last reclaimed. The files on disk may still be about that large.
     peak_bytes: u64,
-    /// The earliest time of the next snapshot that shrinks the files.
+    /// The earliest time at which an early snapshot may be taken to reclaim the disk space of deleted data.
     due_ms: u64,
-    /// Set from the request for the snapshot until the removal of the older files is queued.
+    /// Set while disk space is being reclaimed: from the request for an early snapshot until the removal of the older snapshot and log is queued.
     is_in_progress: bool,
 }
 
@@ -41,7 +40,7 @@ impl ShrinkSchedule {
         ShrinkSchedule { min_peak_bytes, peak_bytes, due_ms: 0, is_in_progress: false }
     }
 
-    /// Records the size that a snapshot of the store would have.
+    /// Updates the store's peak size. `store_bytes` is the size that a snapshot would have now.
     pub(super) fn record_store_size(&mut self, store_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(store_bytes);
     }
@@ -49,8 +48,7 @@ impl ShrinkSchedule {
     /// Starts to shrink the files if the store has been far below its peak for long enough. Returns
     /// whether it has started.
     fn start_if_due(&mut self, store_bytes: u64, now_ms: u64) -> bool {
-        // While the peak is too small, or the store is not far below it, keep postponing the
-        // snapshot.
+        // An early snapshot reclaims much disk space only if the store was large, and is now far below that peak. Until both hold, keep moving `due_ms` into the future.
         if self.peak_bytes < self.min_peak_bytes.max(PEAK_FACTOR * store_bytes) {
             self.due_ms = self.due_ms.max(now_ms + LASTING_MS);
         }
@@ -66,8 +64,7 @@ impl ShrinkSchedule {
 }
 
 impl ReplicaPersistence {
-    /// Takes the next step of shrinking the files. The store must have caught up, because its size
-    /// during a replay is meaningless.
+    /// Reclaims disk space after a large delete: requests an early snapshot, and removes the older snapshot and log once no follower needs them. Call it only after the store has caught up with the leader, because during a log replay its size is outdated.
     pub(crate) fn shrink_files(&mut self, raft: &mut Raft, now_ms: u64) {
         let has_later_log = self.schedule.log_bytes_since_snapshot() > 0;
         if self.shrink.start_if_due(self.schedule.store_bytes(), now_ms) && has_later_log {
@@ -82,7 +79,7 @@ impl ReplicaPersistence {
             self.shrink.is_in_progress = false;
             self.drop_retained_log(raft);
 
-            // The first request removes the older snapshot, and the second the spare segments.
+            // Each request removes one kind of unneeded file: first the older snapshot, then the extra preallocated log segments.
             self.request(LogRequest::RemoveExcess);
             self.request(LogRequest::RemoveExcess);
         }

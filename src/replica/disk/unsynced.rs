@@ -47,8 +47,7 @@ use crate::types::{LogSpace, NodeId};
 pub(super) struct UnsyncedReadies {
     /// The pending `Ready`s, in ascending order of their numbers.
     readies: VecDeque<UnsyncedReady>,
-    /// An upper bound on the log space of their entries, including entries that later ones
-    /// overwrite.
+    /// An upper bound on the log space that the entries in `readies` need, including entries that later ones overwrite. Entries are applied before they are durable only while this is small enough.
     log_bytes: usize,
 }
 
@@ -70,8 +69,7 @@ impl ReplicaPersistence {
         messages: Vec<(NodeId, RaftMessage)>,
         output: &mut ReplicaOutput<R>,
     ) {
-        // While this server's disk is full, the leader keeps resending a message, and each copy
-        // yields the same response. Queue that response only once.
+        // While this server's disk is full, its responses wait here, and the leader keeps resending the same message. Skip a response that equals the last queued one, so that the queue does not grow.
         let is_repeated = |last: &UnsyncedReady| last.messages == messages;
         if !must_sync
             && (messages.is_empty() || self.unsynced.readies.back().is_some_and(is_repeated))
@@ -113,17 +111,14 @@ impl ReplicaPersistence {
         output.send_raft(messages);
     }
 
-    /// Returns whether the disk has enough free space and no corrupt file needs a repair. A repair
-    /// abandons the rest of the last log segment, on whose space the entries that are not durable
-    /// yet may rely.
+    /// Returns whether the disk has enough free space, and no corrupt file needs a repair. Only then may entries be applied before they are durable, because they must be sure to fit into the log. A repair gives up the unused rest of the last log segment.
     pub(crate) fn is_healthy(&self) -> bool {
         self.storage.log_space() == LogSpace::Enough && !self.storage.is_corrupt()
     }
 
-    /// Returns whether the unsynced entries fit into the existing files, and into `memory_bytes`.
+    /// Returns whether the entries that are not durable yet fit into the preallocated log segments, and into `memory_bytes`. Only then may committed entries be applied before this server's disk has them.
     pub(crate) fn unsynced_fit(&self, memory_bytes: usize) -> bool {
-        // Unsynced entries may use half of the allocated space. The other half is left for deletes,
-        // in case the disk is full.
+        // Entries that are not durable yet may use half of the log's preallocated free space. The other half is left for deletes, in case the disk fills up.
         let disk_bytes = self.storage.allocated_bytes() / 2;
         self.unsynced.log_bytes <= disk_bytes.min(memory_bytes)
     }

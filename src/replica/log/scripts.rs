@@ -53,7 +53,7 @@ enum LogScriptCommand {
         vote: Option<String>,
         #[arg(key)]
         entries: Option<String>,
-        /// Chunks of one block each: `1/3 of 9@2` is the first of three.
+        /// Chunks of a snapshot from the leader, each one disk block long. `1/3 of 9@2` is the first of three chunks of the snapshot at index 9 and term 2.
         #[arg(key)]
         parts: Option<String>,
     },
@@ -139,7 +139,7 @@ impl LogScript {
     }
 
     fn take_snapshot(&mut self, index: Index) {
-        // The ops count as done, because these scripts have no disk.
+        // The scripts have no real files, so discard the returned disk operations, and treat them as done.
         let _ = self.storage.snapshot_begin(SnapshotSource::Local, index);
         let _ = self.storage.snapshot_finish(SnapshotSource::Local);
         let _ = self.storage.snapshot_durable(SnapshotSource::Local);
@@ -215,8 +215,7 @@ fn show_ops(ops: &[DiskOp]) -> String {
     text
 }
 
-/// Shows the file, the range and the entries of a write. The first part of a write was already on
-/// disk, so it is skipped.
+/// Formats the file, the byte range and the new entries of a disk write. A write begins at a block boundary, so its first part repeats bytes that are already on disk, and is skipped.
 fn show_write(write: &BlockWrite) -> String {
     let mut text = format!("{} {}..{}", short(write.file), write.offset, write.end());
     let entries =

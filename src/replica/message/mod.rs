@@ -165,7 +165,7 @@ pub enum PeerMessage {
     ForwardReply {
         /// The number of the batch.
         id: u64,
-        /// The cause.
+        /// The reason why the batch's writes failed, which also says whether they may still take effect.
         failure: RequestFailure,
     },
     /// The leader has appended a forwarded batch to its log. The follower responds to its clients
@@ -199,7 +199,7 @@ pub enum PeerMessage {
     PeerInfo(PeerInfo),
     /// A follower forwards a membership change from etcd's API, or the leader rejects one.
     Change(MemberChange),
-    /// The sender's disk is full, and its log has this level of free space left.
+    /// A follower reports that its disk is nearly full, and which kinds of writes still fit into its log. The leader rejects writes for which no majority has space.
     LogSpace(LogSpace),
     /// A follower forwards an operator's request to remove a dead member.
     Remove {
@@ -226,11 +226,11 @@ pub enum PeerMessage {
         /// The command, encoded as in the body of an entry.
         command: Bytes,
     },
-    /// The result of a delegated command.
+    /// The leader's response to [`PeerMessage::Delegate`]. The follower's log is full, so it cannot apply the command itself, and passes this result to its client.
     DelegateResult {
         /// The number of the command.
         id: u64,
-        /// The result.
+        /// The store's revision and the command's result, from when the leader applied it.
         applied: ApplyOutcome,
     },
     /// A follower asks the leader for [`PeerMessage::Progress`].
@@ -250,11 +250,11 @@ pub enum PeerMessage {
     /// The response to [`PeerMessage::HashRequest`], or an unrequested report that the sender's
     /// store is corrupt.
     Hash(StoreHash),
-    /// The leader's result of a comparison of the hashes.
+    /// The leader announces the result of comparing the members' store hashes: the hash of the majority, if there is one, and the state of the alarm `CORRUPT`. A member with another hash stops, and replaces its data.
     HashOutcome(HashCheckOutcome),
     /// A member checks that the receiver's process still runs, before it finalizes an upgrade.
     Poll(u64),
-    /// The response to the poll with this number.
+    /// The response to [`PeerMessage::Poll`], with the same number. It shows that the sender has not been rolled back to an older release since it connected.
     PollReply(u64),
     /// A follower forwards an operator's request to finalize the upgrade, to the leader of this
     /// term.
@@ -327,8 +327,7 @@ const USAGE: u8 = 32;
 const REMOVED_AS_DEAD: u8 = 33;
 const REPLACED: u8 = 34;
 
-/// The wire codes of the results that a delegated command can have, other than a transaction's
-/// response. Such a command has no puts, and has passed validation.
+/// The wire codes of the results in `PeerMessage::DelegateResult`, which the leader sends to a follower whose log is too full to apply a command itself. A transaction's response has code 0 instead. Such a command has no puts, and has passed validation, so no other error can occur.
 const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
     (1, Ok(CommandEffect::Changed)),
     (2, Ok(CommandEffect::Unchanged)),
@@ -342,7 +341,7 @@ const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
     (10, Err(StoreError::Auth(AuthError::PermissionDenied))),
 ];
 
-/// The largest batch that a follower may forward.
+/// The most bytes of encoded commands that a follower may forward in one message: the largest transaction, plus 4 KiB. A longer message is rejected as invalid.
 const MAX_FORWARDED_BYTES: usize = MAX_TXN_BYTES + (4 << 10);
 
 impl PeerMessage {

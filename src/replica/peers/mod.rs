@@ -43,8 +43,7 @@ use usage::UsageReporting;
 /// The most records that are kept for peers that this server does not dial and gossip does not
 /// list.
 const MAX_UNKNOWN_PEERS: usize = MAX_MEMBERS;
-/// The time within which a peer that has moved to a new address sends its peer info after it
-/// connects.
+/// The time to wait after a peer has connected for its `PeerInfo` message, which would report a new address. If none arrives, the peer is assumed to be at the address in the Raft configuration.
 const PEER_INFO_WAIT_MS: u64 = 1_500;
 /// The time after which a peer with too old a release counts as stopped, if its link is down and it
 /// has not connected again. A running peer dials more often than this.
@@ -57,18 +56,16 @@ struct PeerRecord {
     addr: Option<String>,
     /// Set while the link to the peer is up.
     is_link_up: bool,
-    /// Set if the peer has reported a release that is too old.
+    /// Set if the peer's release is too old to form a cluster with this one. The peer then counts as disconnected, and only `PeerInfo` messages are exchanged with it.
     is_outdated: bool,
     /// The latest data format that the peer supports.
     format: Option<StoreFormat>,
     /// The time at which the peer last connected to this server.
     linked_ms: u64,
-    /// Set once [`PEER_INFO_WAIT_MS`] have passed since the peer connected, so that any peer info
-    /// with a new address has arrived.
+    /// Set once [`PEER_INFO_WAIT_MS`] have passed since the peer connected. If it has reported no new address by then, it is assumed to be at the address in the Raft configuration.
     is_info_wait_over: bool,
     peer_info: Option<PeerInfo>,
-    /// Set if the last peer info had the setting `non-voter`. Unlike the peer info, this is kept
-    /// across reconnects.
+    /// Set if the peer last reported the setting `non-voter`. Unlike `peer_info`, this is kept when the peer reconnects.
     is_non_voter: bool,
     /// The free space of the peer's log if it is short of space, and the time at which this report
     /// expires. A follower has this only for the leader, and infers it from the leader's
@@ -102,13 +99,13 @@ impl PeerRecord {
 #[derive(Debug)]
 pub(crate) struct PeerTable {
     local: NodeId,
-    /// The settings and the state that this server sends to its peers.
+    /// This server's settings and state, such as its URLs and whether it is shutting down. They are sent to each peer on connecting, and again when they change.
     pub(crate) own_info: PeerInfo,
     records: BTreeMap<NodeId, PeerRecord>,
     /// Set if any peer may be short of log space. While it is false, the admission of a write skips
     /// the lookups.
     has_full_logs: bool,
-    /// The Unix time at which this server's monotonic clock was 0.
+    /// The Unix time, in ms, at which this server's monotonic clock was 0. Adding `now_ms` gives the current Unix time, which the members exchange to detect clock skew.
     epoch_ms: Option<u64>,
     /// The warnings about this server's own certificates, which it reports to its peers. `None`
     /// without TLS.
@@ -226,15 +223,14 @@ impl PeerTable {
         peer.is_info_wait_over = false;
     }
 
-    /// Marks the peers that have had enough time since they connected to send their peer info.
+    /// Sets `is_info_wait_over` for each peer that connected at least `PEER_INFO_WAIT_MS` ago, and so has had time to report a new address.
     pub(crate) fn expire_info_waits(&mut self, now_ms: u64) {
         for peer in self.records.values_mut().filter(|peer| peer.format.is_some()) {
             peer.is_info_wait_over = now_ms >= peer.linked_ms + PEER_INFO_WAIT_MS;
         }
     }
 
-    /// Returns whether a peer has connected to this server, and has had time to report a new
-    /// address without doing so. It is then assumed to be at its address in the log.
+    /// Returns whether a peer has connected to this server, and has not reported within `PEER_INFO_WAIT_MS` that it has moved. The address in the Raft configuration is then assumed to be its current one, and safe to dial.
     pub(crate) fn has_dialed_from_logged_address(
         &self,
         id: NodeId,
@@ -252,7 +248,7 @@ impl PeerTable {
         peer.is_some_and(|peer| peer.peer_info.as_ref().is_none_or(has_logged_address))
     }
 
-    /// Returns whether another member has connected to this process.
+    /// Returns whether another member has ever connected to this process. That shows that the members reach this process, and not another one from which its data directory was copied.
     pub(crate) fn is_dialed(&self, configuration: &Configuration) -> bool {
         self.other_members(configuration).any(|id| self.format_of(id).is_some())
     }
@@ -281,8 +277,7 @@ impl PeerTable {
         self.ids(|peer| peer.is_outdated)
     }
 
-    /// Clears the outdated flag of peers that appear to have stopped. A peer that returns reports
-    /// its release again.
+    /// Forgets that a peer's release is too old, if its link is down and it has not connected for `OUTDATED_MS`, so that it has probably stopped. If it returns, it reports its release again.
     pub(crate) fn forget_outdated(&mut self, now_ms: u64) {
         for peer in self.records.values_mut() {
             peer.is_outdated &= peer.is_link_up || now_ms < peer.linked_ms + OUTDATED_MS;
@@ -296,7 +291,7 @@ impl PeerTable {
         matches!(message, PeerMessage::PeerInfo(_)) || !self.is_outdated(*to)
     }
 
-    /// Returns whether the link to a peer is up, even if the peer is outdated.
+    /// Returns whether the link to a peer is up. Unlike `is_connected`, this includes a peer that is rejected because its release is too old.
     pub(crate) fn is_link_up(&self, id: NodeId) -> bool {
         self.records.get(&id).is_some_and(|peer| peer.is_link_up)
     }

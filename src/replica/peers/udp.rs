@@ -13,28 +13,27 @@ use crate::replica::output::ReplicaOutput;
 
 /// The time for which a status report, which arrives over TCP, proves that its sender is running.
 const PROOF_MS: u64 = 2 * POLL_MS;
-/// The least time from the first unanswered ping to the last one. A shorter loss is not reported.
+/// The least time for which a peer must leave all gossip pings unanswered before the operator is warned that UDP is blocked. A shorter packet loss is not reported.
 const MIN_SILENCE_MS: u64 = 2 * PROOF_MS;
 /// The least number of unanswered pings for a warning. It is low because a node whose probes fail
 /// pings a member only every few seconds.
 const MIN_PINGS: u64 = 5;
-/// The time to wait for the ack of the last ping before the warning is logged.
+/// The extra time for which the ack of the last gossip ping is awaited, before the operator is warned that UDP is blocked.
 const ACK_WAIT_MS: u64 = 3_000;
 /// The least interval between two warnings about one peer.
 const REPEAT_MS: u64 = 300_000;
 
-/// The timers of the warning about one peer.
+/// Decides when to warn that one peer responds over TCP, but to no gossip ping over UDP.
 #[derive(Debug, Default)]
 pub(super) struct UdpWarning {
-    /// The time at which the wait for an ack ends. It is set only while the peer has been silent
-    /// over UDP for long enough.
+    /// The time at which the warning about blocked UDP is logged, unless the peer acks a gossip ping first. `None` until enough pings have gone unanswered for long enough.
     due_ms: Option<u64>,
-    /// The time before which the warning is not repeated.
+    /// The earliest time at which the warning about blocked UDP is repeated for this peer.
     muted_until_ms: u64,
 }
 
 impl UdpWarning {
-    /// Returns true if the warning must be logged now, and then mutes it for `REPEAT_MS`.
+    /// Returns true if the operator must be warned now that UDP to this peer is blocked. `silence` describes the gossip pings that the peer has not acked. The warning is repeated at most every `REPEAT_MS`.
     fn poll_due(&mut self, silence: Option<UnackedPings>, now_ms: u64) -> bool {
         let is_long = silence.is_some_and(|silence| {
             silence.pings >= MIN_PINGS && silence.last_ms >= silence.first_ms + MIN_SILENCE_MS
@@ -71,8 +70,7 @@ impl PeerTable {
         now_ms: u64,
     ) {
         for (&id, peer) in &mut self.records {
-            // An unanswered ping shows that UDP is blocked only if the peer is known to be running,
-            // so discard the others.
+            // Unanswered gossip pings indicate blocked UDP only if the peer is running. So reset their count while the peer does not respond over TCP either.
             if !peer.answers_over_link(now_ms) {
                 gossip.reset_unacked_pings(id);
             }

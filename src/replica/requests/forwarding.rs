@@ -46,12 +46,9 @@ const MAX_DOUBLINGS: u32 = 5;
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
 pub(super) struct ForwardingState {
-    /// The time at which proposals that still have no outcome may be lost, so that an empty batch
-    /// is sent to find out.
+    /// The time at which this follower suspects that its forwarded writes were lost, if they are still not committed. It then forwards an empty batch. Once that is committed, any earlier batch that is not in the log never will be.
     overdue_at_ms: u64,
-    /// The number of empty batches that the leader has queued since the last non-empty one. Each
-    /// doubles the pause before the next, so that they do not fill the queue of a leader with a
-    /// slow disk.
+    /// How often the wait for `overdue_at_ms` is doubled. A follower forwards empty batches to find out whether earlier writes were lost. Each one that the leader acknowledges doubles the wait, so that they do not fill the queue of a leader with a slow disk. A non-empty batch resets it.
     doublings: u32,
     /// On the leader: the id of the last proposal from each follower process, the most recent
     /// first.
@@ -59,8 +56,7 @@ pub(super) struct ForwardingState {
 }
 
 impl ForwardingState {
-    /// Records the id of a received proposal. Returns false if the proposal is a duplicate, or a
-    /// later one from the same process has overtaken it.
+    /// Records the id of a batch that a follower has forwarded. Returns false if the same or a later batch of that follower's process has already arrived. The batch must then be dropped, because the follower treats a batch as lost once a later one is in the log.
     fn record_if_newer(&mut self, id: BatchId) -> bool {
         let known = self.last_received.iter().position(|last| last.origin == id.origin);
         if known.is_some_and(|at| self.last_received[at].number >= id.number) {
@@ -80,8 +76,7 @@ impl<R> PendingRequests<R> {
             return;
         };
         if cx.raft.awaits_snapshot() {
-            // Installing the expected snapshot would leave the outcome of all writes in flight
-            // unknown, so keep them queued.
+            // This follower is about to get a snapshot from the leader, which would hide whether its forwarded writes were committed. So keep the writes queued until then.
             return;
         }
 
@@ -98,8 +93,7 @@ impl<R> PendingRequests<R> {
             }
         }
 
-        // Proposals may have been lost. Once a later, empty batch is committed, the log shows their
-        // outcome.
+        // Forwarded writes are overdue, and may have been lost. Forward an empty batch after them. The leader appends batches in order, so once that one is committed, any earlier batch that is not in the log never will be.
         if now_ms >= self.forwarding.overdue_at_ms
             && self.writes.forwarded.values().any(|batch| batch.term == Some(term))
         {
@@ -114,8 +108,7 @@ impl<R> PendingRequests<R> {
         renewals.or_else(|| self.writes.next_batch(BatchRoute::Link, now_ms))
     }
 
-    /// Sends a batch with its id to the leader, and restarts the timer after which unsettled
-    /// batches count as possibly lost.
+    /// Forwards a batch of writes and its id to the leader. Also restarts the timer after which this follower sends an empty batch, to find out whether uncommitted batches were lost.
     fn send_proposal(
         &mut self,
         leader: NodeId,
@@ -212,7 +205,7 @@ impl<R> PendingRequests<R> {
                 if cx.leadership.leader == Some(from) {
                     self.writes.flow.batch_rejected(batch.class, now_ms);
                 }
-                // The leader has not appended the batch, so it is safe to send it again.
+                // With any other failure, the leader has not appended the batch. Queue it to be forwarded again, which cannot apply it twice.
                 self.writes.push_rejected(batch);
             }
         }
@@ -222,8 +215,7 @@ impl<R> PendingRequests<R> {
 
 /// The leader's side of forwarding.
 impl<R> PendingRequests<R> {
-    /// Returns whether this server may append a proposal, and records its id if so. A proposal for
-    /// another term needs no rejection, because its follower learns the outcome from the log.
+    /// Returns whether this server may append a batch that a follower has forwarded, and records the batch's id if so. It must lead in the term that the batch states, and have received no later batch from that follower's process. Otherwise no rejection is sent, because the follower sees in the log that the batch was not committed.
     pub(crate) fn accept_proposal(
         &mut self,
         proposal: &ForwardedProposal,
@@ -256,8 +248,7 @@ impl<R> PendingRequests<R> {
     }
 }
 
-/// Notifies followers of the positions of their batches in a new entry. Batches with a batch id
-/// need no message, because their followers find the id in the log.
+/// Tells followers where their forwarded writes are in a newly appended entry, so that they can respond to their clients when they apply it. Only lease renewals need that message. Other batches are logged with an id, which their follower finds in the entry.
 pub(super) fn notify_positions<R>(
     waiters: &mut [WriteWaiter<R>],
     mut batch_position: BatchPosition,
