@@ -165,7 +165,7 @@ impl CallInput {
 /// An instruction from the service to the transport of a call.
 #[derive(Debug)]
 pub enum CallOutput {
-    /// Send this response. Pass [`CallInput::Credit`] to the service once the client has taken it.
+    /// Send this response of a stream, which is not the last. Pass [`CallInput::Credit`] to the service once the client has taken it. The service produces no further response before that, so a slow client cannot fill the memory.
     More(Response),
     /// Read the client's next messages, and pass them to the service as [`CallInput::Messages`].
     Receive,
@@ -183,14 +183,13 @@ pub(super) struct ServiceCall {
     /// handler.
     pub(super) stream: Option<Box<dyn CallStream<Request, Response>>>,
     pub(super) state: CallState,
+    /// The event that the call waits for before it runs again.
     pub(super) wait: CallWait,
-    /// The entry of the call's write in the queue of writes, while that write waits for the
-    /// replica's capacity or for its commit.
+    /// Identifies the call's write in the queue of writes, by its position and size. It is set while that write waits for the replica's capacity or for its commit, and is needed to remove the write from the queue or from the count of bytes in flight.
     pub(super) ticket: Option<WriteTicket>,
     /// The time at which the current wait times out, if it has a timeout.
     pub(super) timer_ms: Option<u64>,
-    /// True if the transport or the service has closed the call. The call then ends as soon as its
-    /// current wait does.
+    /// True if the call was closed but could not end at once, for example because its write is being committed. When it next runs, it ends instead of running its handler.
     pub(super) is_closed: bool,
     /// The result of a closed call whose stream needs more time slices to free its state.
     pub(super) result: Option<Box<Result<Option<Response>, Error>>>,
@@ -198,6 +197,7 @@ pub(super) struct ServiceCall {
     /// further `Receive` is sent then.
     pub(super) is_receiving: bool,
     pub(super) opened_ms: u64,
+    /// The measurements of the call for the logs and `mokv top`.
     pub(super) trace: CallTrace,
 }
 
@@ -258,9 +258,7 @@ impl ServiceCall {
         }
     }
 
-    /// Creates a call for another request of the same caller, as if it had waited together with
-    /// this call. It copies the current wait and the measured times. This is used when requests
-    /// that were handled as one batch need separate calls.
+    /// Creates the call state for `envelope`, a request of the same caller that has so far waited together with this call, in a batch of gets or a group of writes. The new call waits for the same event, and inherits the start time and the measured waiting times.
     pub(super) fn new_sibling(
         &self,
         envelope: Arc<CallEnvelope>,
@@ -269,8 +267,7 @@ impl ServiceCall {
         let mut call = ServiceCall::new(envelope, limits, self.opened_ms);
         call.wait = self.wait;
 
-        // The permission check of `self` covered only its own keys, so the new call must be checked
-        // again.
+        // The permission check of `self` covered only the keys in its own request. Clear `checked_version`, so that the new call's keys are checked when it runs.
         call.state.caller = CallerAuth { checked_version: None, ..self.state.caller };
 
         call.trace.times =
@@ -308,12 +305,11 @@ pub(super) enum CallWait {
     /// The watch stream is offloaded: the executor that has its connection sends its events, and
     /// the service does not run it.
     Offloaded,
-    /// Waits until another executor returns a watch stream that the service has handed to it, and
-    /// has asked to get back.
+    /// The thread that has the connection of this watch stream has been sending its events. Waits until that thread hands the stream back, as the service has asked it to.
     Recall,
-    /// Waits until the client takes a response that is not the last one.
+    /// Waits until the client has read a stream's previous response. The stream produces its next response only then, which limits the memory that a slow client can use.
     Credit,
-    /// Waits until the client takes the last response.
+    /// Waits until the client has read the call's final response. Until then, the call stays open and that response counts against the memory budget.
     Close,
 }
 

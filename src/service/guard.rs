@@ -38,10 +38,10 @@ use crate::proto::v3lockpb::LockRequest;
 use crate::store::{ApplyOutcome, AuthError, KeyAccess, StoreError, UserPermissions, is_read_only};
 use crate::types::{Revision, UserId};
 
-/// The code that a call runs next.
+/// Says whether a call is still starting, or is already running as a stream. Authorization differs: a running stream requests no read index to refresh the users and roles, and outlives its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallPhase {
-    /// The handler of the call's method.
+    /// The call is about to run the function that implements its method, and has not begun a stream.
     Handler,
     /// The stream that the handler has returned.
     Stream,
@@ -65,8 +65,7 @@ pub(super) fn authorize(
     }
 
     match cx.state.applied {
-        // Apply rejected the write, so it had no effect. This member may have proposed it with an
-        // outdated user id, so check the caller again and retry.
+        // The write was committed, but the store denied it when applying it, so it had no effect. This member may have proposed it with an outdated user id, since a new password changes the id. So authenticate the caller again and retry.
         Some(ApplyOutcome { result: Err(StoreError::Auth(error)), .. })
             if error.is_access_denied() =>
         {
@@ -101,8 +100,7 @@ pub(super) fn authorize(
     if let CallerCredential::Password(login) = credential
         && !(has_stream && cx.state.caller.was_valid)
     {
-        // A member without a leader must still report its status, as it does for a caller with a
-        // token. So it checks the password against its local state.
+        // Verifying a password normally waits for a read index. Use this member's local users instead for a serializable read, and for a call without keys while there is no leader. The member must still report its status then, as it does for a caller with a token.
         let is_local =
             is_stale(request) || row.permission != RequiredPermission::Keys && !cx.has_leader();
         handlers::auth::log_in(login, *request_bytes as usize, is_local, cx)?;
@@ -162,15 +160,13 @@ fn authorize_before_catch_up(
     match request.method() {
         // These reveal only the members, their alarms and their status.
         MemberList | Alarm | EtcdStatus | MemberProgress | Overview => Ok(()),
-        // Apply checks the permissions of these writes. They must not wait, because a member with a
-        // full disk may never catch up.
+        // Let these writes pass, because every member checks their permissions when it applies them. They must not wait for this member to catch up: with a full disk it may never do so.
         Set | Put | Delete | DeleteRange | LeaseRevoke => Ok(()),
         // Without a cluster or a leader these fail anyway, and their handlers give the more useful
         // error.
         Leave | MemberRemove if cx.replica.header().cluster_id == 0 => Ok(()),
         Remove | TransferLeadership | MoveLeader if !cx.has_leader() => Ok(()),
-        // A server that is still joining rejects reads but may be removed, so do not request a read
-        // index.
+        // A server that is still joining the cluster rejects reads, but it must be possible to remove it. So wait until it has caught up, without requesting a read index, which would fail.
         Leave | MemberRemove => cx.wait_until_caught_up(),
         _ if has_stream => cx.wait_until_caught_up(),
         _ => cx.wait_until_readable(ReadConsistency::stale_if(is_stale(request))),

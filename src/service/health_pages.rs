@@ -133,8 +133,7 @@ impl HealthPage {
             {
                 Err(Error::Refused(status.unready))
             }
-            // These checks pass for a member that is recovering or rejects calls. The page's other
-            // checks report that state.
+            // The liveness and alarm checks pass even if the member is recovering or rejects calls, because a restart would not help it. The read and readiness checks report those states.
             (
                 PageCheck::Responds | PageCheck::NoAlarm(_),
                 Err(Error::NotCaughtUp | Error::NotAMember | Error::NotServing(_)),

@@ -40,11 +40,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// An executor reports its use of a shared budget in steps of this size, so most calls touch no
 /// shared counter.
 const REPORTED_STEP: usize = 64 << 10;
-/// A connection counts as holding little while it holds at most the capacity divided by this
-/// number.
+/// A connection counts as a light user while it holds at most the budget's capacity divided by this number. It may then exceed the fair share of its IP address, so that one heavy program behind a proxy does not block the others.
 const SMALL_HOLDING_DIVISOR: usize = 32;
-/// For a connection that holds little, its client may hold up to this multiple of the free amount
-/// (3/4 of the budget).
+/// Limits the requests of a connection that holds little of the budget: its IP address may then hold up to this multiple of the amount that stays free, which is at most 3/4 of the budget. The normal limit is one half.
 const SMALL_HOLDING_FACTOR: usize = 3;
 /// For a lease renewal, a client may hold up to this multiple of the free amount (7/8 of the
 /// budget).
@@ -55,7 +53,7 @@ const RENEWAL_FACTOR: usize = 7;
 #[derive(Clone)]
 pub struct FairBudget {
     accounts: Rc<RefCell<BudgetAccounts>>,
-    /// The connection to which this handle's permits are charged.
+    /// The number of the client connection to which permits from this handle are charged. Connections of one IP address are counted separately, so that one cannot starve the others.
     connection: u64,
 }
 
@@ -65,23 +63,21 @@ pub struct BudgetPermit {
     accounts: Rc<RefCell<BudgetAccounts>>,
     holder: PermitHolder,
     amount: usize,
-    /// The number of the permit's claim (its request in the queue), if it had to wait. The permit
-    /// holds `amount` once that claim has left the queue.
+    /// The number that identifies this permit's request in the queue of waiting requests, if it had to wait. While that request is queued, `amount` is only requested and not yet held.
     claim: Option<u64>,
     /// The amount that was temporarily returned to the budget. [`resume`](BudgetPermit::resume)
     /// acquires it again.
     suspended: usize,
 }
 
-/// The kind of request by which a permit grows. It decides how far a client may exceed its fair
-/// share.
+/// The kind of request for more of a budget. A client (an IP address) normally gets at most half of the budget, and the kind decides how far it may exceed that.
 #[derive(Clone, Copy)]
 enum PermitGrowth {
-    /// A request that can wait in the queue, and may be large.
+    /// A request that waits in a queue if the budget has no room for it. It may be large, so it gets the smallest allowance beyond its client's half of the budget.
     Claim,
-    /// A request that is rejected unless it fits now.
+    /// A request that cannot wait: it is rejected unless the budget has room for it now.
     Immediate,
-    /// A lease renewal. It is also rejected unless it fits now, but its client may hold more.
+    /// A request for the memory of a lease renewal, which cannot wait. Its client may hold up to 7/8 of the budget instead of half, so that writes cannot crowd out renewals.
     Renewal,
 }
 
@@ -105,11 +101,11 @@ struct QueuePosition {
     holder: PermitHolder,
 }
 
-/// One executor's state of a budget: the amounts that clients hold, and the waiting claims.
+/// One thread's bookkeeping for a budget (a limited resource, such as memory): the amount that each client holds, and the requests that wait for an amount.
 #[derive(Default)]
 struct BudgetAccounts {
     capacity: usize,
-    /// The part of the capacity that the other executors cannot take away.
+    /// The part of the capacity that this thread may always use, even if the other threads that share the budget have used it up.
     own_capacity: usize,
     /// The sum of `used` over all executors, each rounded down to [`REPORTED_STEP`].
     total_used: Arc<AtomicUsize>,
@@ -119,15 +115,14 @@ struct BudgetAccounts {
     held_by_client: BTreeMap<IpAddr, usize>,
     /// The amount that each connection holds. A connection that holds nothing has no entry.
     held_by_connection: BTreeMap<PermitHolder, usize>,
-    /// The waiting claims of each connection, by number. No queue is empty.
+    /// For each connection, its requests that wait for an amount of the budget, keyed by their number in the order of arrival. A connection with none has no entry.
     queues: BTreeMap<PermitHolder, BTreeMap<u64, BudgetClaim>>,
-    /// The connections that have waiting claims, sorted for each client. With this index, a grant
-    /// need not visit the thousands of connections of a proxy.
+    /// For each client address, its connections that wait for the budget, in the order in which they are served. With this index, choosing the next request to grant need not visit the thousands of connections of a proxy.
     positions: BTreeMap<IpAddr, BTreeSet<QueuePosition>>,
     last_claim_number: u64,
 }
 
-/// A queued request for an amount, and the callback that runs when it is granted.
+/// A request that waits for `amount` of the budget, and the callback that runs when the amount is granted.
 struct BudgetClaim {
     amount: usize,
     on_grant: Box<dyn FnOnce()>,
@@ -195,14 +190,14 @@ impl FairBudget {
         self.accounts.borrow().held_by(client)
     }
 
-    /// Returns whether a client would get this amount without waiting.
+    /// Returns whether `client` could take `amount` of the budget now, without waiting. Takes nothing.
     #[must_use]
     pub fn has_capacity(&self, client: IpAddr, amount: usize) -> bool {
         let holder = PermitHolder { connection: self.connection, client };
         !self.is_contended() && self.accounts.borrow().admits(holder, amount, PermitGrowth::Claim)
     }
 
-    /// Returns whether any claim is waiting in the queue.
+    /// Returns whether any request is waiting for an amount of this budget.
     #[must_use]
     pub fn is_contended(&self) -> bool {
         !self.accounts.borrow().queues.is_empty()
@@ -289,13 +284,13 @@ impl BudgetPermit {
         self.set(amount);
     }
 
-    /// Returns the held amount to the budget temporarily, until [`resume`](BudgetPermit::resume).
+    /// Returns the held amount to the budget, and remembers it for [`resume`](BudgetPermit::resume). A blocked put does this so that it does not hold up the delete that would unblock it.
     pub(in crate::service) fn suspend(&mut self) {
         self.suspended += self.amount;
         self.set(0);
     }
 
-    /// Takes a suspended amount again. Returns false if the permit would have to wait for it.
+    /// Acquires again the amount that `suspend` has temporarily returned to the budget. Returns false, and holds nothing, if that amount is not available at once.
     pub(in crate::service) fn resume(&mut self) -> bool {
         let amount = std::mem::take(&mut self.suspended);
         amount == 0 || self.try_acquire(amount)
@@ -307,13 +302,13 @@ impl BudgetPermit {
         self.amount
     }
 
-    /// Returns whether this permit holds some of the budget while other claims are waiting.
+    /// Returns whether this permit holds some of the budget while other requests wait for it. A call whose client reads too slowly is ended in that case.
     #[must_use]
     pub fn blocks_others(&self) -> bool {
         self.amount > 0 && !self.is_waiting() && !self.accounts.borrow().queues.is_empty()
     }
 
-    /// Returns whether this permit's claim is still in the queue.
+    /// Returns whether this permit has requested an amount that the budget has not granted yet.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.claim.is_some_and(|claim| {
@@ -322,8 +317,7 @@ impl BudgetPermit {
         })
     }
 
-    /// Sets the held amount, withdraws this permit's claim if it is still queued, and grants the
-    /// claims that now fit.
+    /// Sets the amount that this permit holds, and cancels its own waiting request, if any. Then grants the waiting requests of other permits for which the budget now has room.
     fn set(&mut self, amount: usize) {
         if amount == self.amount && self.claim.is_none() {
             return;
@@ -358,9 +352,7 @@ impl BudgetAccounts {
     }
 
     fn current_capacity(&self) -> usize {
-        // Only a release on this executor can wake a waiting claim. If this executor holds nothing,
-        // no release will come, so it must ignore the other executors or the claim would wait
-        // forever.
+        // A request that waits for the budget is reconsidered only when this thread releases some of it. If this thread holds nothing, no release will come. So ignore what the other threads use, or the request would wait forever.
         if self.used == 0 {
             return self.capacity;
         }
@@ -375,8 +367,7 @@ impl BudgetAccounts {
         amount.min(self.capacity.div_ceil(3))
     }
 
-    /// Returns whether the fairness rules of this module allow `holder` to take `more` in addition
-    /// to what it holds.
+    /// Returns whether the connection `holder` may take `more` of the budget in addition to what it holds. The amount must be free, and a client that already holds some must normally leave at least as much free as it then holds.
     fn admits(&self, holder: PermitHolder, more: usize, growth: PermitGrowth) -> bool {
         let Some(left) = self.current_capacity().checked_sub(self.used + more) else {
             return false;
@@ -386,8 +377,7 @@ impl BudgetAccounts {
             return true;
         }
 
-        // The client would exceed its half of the budget, which only the exceptions for shared
-        // addresses and renewals allow.
+        // The client (an IP address) would hold more than remains free. That is allowed only for a lease renewal, or for a connection that holds little while others of its address, such as programs behind the same proxy, hold more.
         let own = self.held_by_connection(holder);
         let holds_little =
             own < held && (own == 0 || own + more <= self.capacity / SMALL_HOLDING_DIVISOR);
@@ -400,8 +390,7 @@ impl BudgetAccounts {
         }
     }
 
-    /// Runs `change`, which modifies the balance or the queue of `holder`, and then updates the
-    /// position of `holder` in the fair queue.
+    /// Runs `change`, which modifies the amount that the connection `holder` holds or waits for. Those amounts are its sort key among the waiting connections, so then updates its entry in `positions`.
     fn change<T>(
         &mut self,
         holder: PermitHolder,
@@ -464,7 +453,7 @@ impl BudgetAccounts {
         claim
     }
 
-    /// Grants waiting claims in fair order, for as long as they fit.
+    /// Grants the requests that wait for the budget, starting with the client that holds least, until the next one does not fit.
     fn grant(&mut self) {
         while let Some(QueuePosition { holder, number, amount, .. }) = self.next_to_grant() {
             let claim = self.change(holder, |accounts| {
@@ -475,13 +464,11 @@ impl BudgetAccounts {
         }
     }
 
-    /// Returns the claim to grant next, if it fits.
+    /// Returns the waiting request that gets its amount of the budget next, or `None` if none can be granted now.
     ///
-    /// While a client that holds nothing is waiting, clients that already hold some of the budget
-    /// get no more. Otherwise their many small claims could starve its large one.
+    /// While a client that holds nothing is waiting, clients that already hold some of the budget get no more. Otherwise their many small requests could starve its large one.
     fn next_to_grant(&self) -> Option<QueuePosition> {
-        // Consider the first claim of each client. The client that holds least wins, then a claim
-        // that fits, then the older claim.
+        // Compare the first waiting request of each client. Prefer the client that holds least of the budget, then a request that can be granted now, then the older request.
         let heads = self.positions.iter().filter_map(|(client, positions)| {
             let position = positions.first()?;
             let held = self.held_by(*client);

@@ -38,9 +38,7 @@ impl ClientService {
             Suspend::WaitForBudget(resource, amount) => {
                 let state = &mut self.calls.expect_mut(id).state;
                 let CallState { client, give_up_ms, .. } = *state;
-                // Calls acquire budgets in a fixed order, in which response memory comes last. An
-                // earlier run of this call may already hold some. Release it, because waiting for
-                // an earlier budget while holding it could deadlock.
+                // To avoid deadlocks, calls reserve shared resources in a fixed order, with response memory last. Before its previous wait, this call may already have reserved response memory. Release that by setting it to 0, so that the call does not hold it while it waits for an earlier resource.
                 state.permit(BudgetKind::ResponseBytes, &self.shared).charge(0);
                 let run_queue = Rc::clone(&self.run_queue);
                 let granted = move || run_queue.borrow_mut().push(client, id);
@@ -122,8 +120,7 @@ impl ClientService {
         }
     }
 
-    /// Queues a stream for its next time slice if it is in the wait `from`. A stream whose events
-    /// another executor sends counts as idle, but must first be returned by that executor.
+    /// Queues a stream to run again if it currently waits for the event `from`. If `from` is `Idle` and another thread has taken over sending the stream's watch events, asks that thread to hand the stream back first.
     pub(super) fn wake(&mut self, id: CallId, from: CallWait, now_ms: u64) {
         if self.refresh_if_waiting(id, from, now_ms) {
             self.wait(id, CallWait::TimeSlice, None, now_ms);
@@ -132,8 +129,7 @@ impl ClientService {
         }
     }
 
-    /// Returns whether a stream is in the wait `from`. If so, also extends its timeout, so that
-    /// each response may wait as long as the first.
+    /// Returns whether the stream `id` currently waits for the event `from`. If so, also restarts its timeout, so that each response of a long-lived stream may wait for memory as long as the first.
     fn refresh_if_waiting(&mut self, id: CallId, from: CallWait, now_ms: u64) -> bool {
         let ServiceCall { wait, state, .. } = self.calls.expect_mut(id);
         if *wait == from {
@@ -164,8 +160,7 @@ impl ClientService {
             self.pending_writes += 1;
         }
 
-        // Applying a write takes its ticket, so a write that still has one was not applied. If it
-        // was queued, remove it from the queue. If it was proposed, record its failure.
+        // A write's ticket, its entry in the accounting of the write queue, is removed when the write is applied. So a call that still has one has timed out, was cancelled or has failed. Remove its write from the queue, or, if it was proposed, stop counting it as in flight.
         if let Some(ticket) = call.ticket.take() {
             let queue = &mut self.writes[ticket.lane];
             if before == CallWait::Admission {

@@ -156,8 +156,7 @@ impl LeaderStream {
         match self.queue.find(None, cx)? {
             Some(leader) => Ok(leader),
             None if !self.is_observing => Err(Error::NoElectedLeader.into()),
-            // A key changed during the search, and its watcher will not wake the call again. So
-            // search once more instead of waiting.
+            // The search found no candidate, but one of the election's keys changed while it ran. The watcher has already fired and will not wake the call again, so repeat the search instead of waiting.
             None if cx.watchers.has_woken(cx.id) => Err(Suspend::Yield),
             None => Err(Suspend::WaitForEvent(None)),
         }
@@ -172,7 +171,7 @@ impl CallStream<LeaderRequest, LeaderResponse> for LeaderStream {
             self.pending = Some(self.next_leader_version(cx)?);
         }
 
-        // If the call must wait for this budget, the version stays in `pending` for the next run.
+        // Reserve memory for the response. If that suspends the call, the leader's key stays in `pending`, and is sent when the call runs again.
         cx.reserve(BudgetKind::EventBytes, self.pending.iter().map(Version::payload_bytes).sum())?;
         self.last_sent = self.pending.take();
 

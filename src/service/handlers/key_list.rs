@@ -177,8 +177,7 @@ struct ChangeWaiter {
 }
 
 impl ChangeWaiter {
-    /// Starts waiting for a change after the revision `since`. Returns `None`, so that the call
-    /// responds at once, if the history cannot show whether the client's state is still current.
+    /// Starts a long poll: a wait for a change of the requested keys after the revision `request.since`. Returns `None`, so that the call responds at once, if `since` is 0, compacted or in the future. The store then cannot tell whether the keys have changed since.
     fn begin(
         request: &KeysRequest,
         cx: &mut HandlerContext<'_>,

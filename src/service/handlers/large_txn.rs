@@ -69,7 +69,7 @@ impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
     ) -> HandlerResult<StreamStep<MessageChunk<TxnResponse>>> {
         let keys_per_slice = cx.shared.limits.keys_per_slice;
         if !cx.replica.store().is_held(&self.hold) {
-            // The store has freed the versions. Start over, unless a part of the response was sent.
+            // The store has freed the revision that the transaction was reading, for example for lack of memory. Start over at the current revision, unless a part of the response was already sent.
             if self.chunked.as_ref().is_some_and(ChunkedResponse::is_sending) {
                 return Err(Error::ReadEnded.into());
             }
@@ -99,7 +99,7 @@ impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
     }
 }
 
-/// Serves a transaction whose deletes have `prev_kv` and return more keys than apply allows.
+/// Serves a transaction whose deletes have `prev_kv`, and cover too many keys to collect them while its log entry is applied. It is committed without `prev_kv`, and the deleted keys are then read at the previous revision.
 pub(super) struct LargeDelete {
     request: TxnRequest,
     /// The transaction that is logged: `request` without `prev_kv` in its deletes.
@@ -107,15 +107,13 @@ pub(super) struct LargeDelete {
     /// True if the call is a `DeleteRange` and not a `Txn`, so that its response is a
     /// `DeleteRangeResponse`.
     is_delete_range: bool,
-    /// Keeps the deleted versions readable. It is taken before the proposal, because a compaction
-    /// may be applied together with the delete.
+    /// Pins the revision before the delete, so that the deleted keys can still be read for `prev_kvs`. It is pinned before the proposal, because a compaction may be applied together with the delete.
     hold: Option<RevisionHold>,
     chunked: ChunkedResponse,
 }
 
 impl LargeDelete {
-    /// Prepares to retry, without `prev_kv`, a transaction that failed with
-    /// [`StoreError::LargeTxn`]. Fails if that cannot give the correct response.
+    /// Prepares to retry a transaction that failed with [`StoreError::LargeTxn`] because it returns too many keys. The retry omits `prev_kv`, and reads the deleted keys afterwards. Fails if no delete has `prev_kv`, or if the transaction deletes a key that it has put.
     pub(super) fn new(
         request: TxnRequest,
         is_delete_range: bool,
@@ -127,7 +125,7 @@ impl LargeDelete {
         if !clear_prev_kv(&mut logged) || deletes_own_put(&request) {
             return Err(StoreError::LargeTxn.into());
         }
-        // Fail now: a pipeline would reject the large response only after the keys were deleted.
+        // A call in a pipeline (a stream that carries many calls) cannot have such a large response. Fail now, or the client would get that error only after the keys were deleted.
         if cx.state.is_pipelined {
             return Err(Error::RangeTooLarge(cx.shared.limits.txn.message_bytes()).into());
         }
@@ -140,8 +138,7 @@ impl LargeDelete {
         })
     }
 
-    /// Commits the transaction without `prev_kv`, and then prepares the response that reads the
-    /// deleted keys.
+    /// Commits the transaction with `prev_kv` cleared, so that applying it collects no keys. Then sets up `chunked`, which reads the deleted keys at the previous revision and sends them as `prev_kvs`.
     fn commit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let (header, effect) = cx.commit(|cx| {
             // An earlier attempt may still keep old versions from being freed. Release them, so
@@ -186,16 +183,14 @@ impl<Q, M> CallStream<Q, MessageChunk<M>> for LargeDelete {
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<M>>> {
         let Some(at) = cx.state.executed_at else {
             self.commit(cx)?;
-            // Yield before sending keys, so that the caller's permission to read them is checked
-            // again. That check is skipped in the run that receives the result of a commit.
+            // Yield before sending the deleted keys, so that the caller's permission to read them is checked again. It may have been revoked during the commit, and a call that resumes with a commit's result skips that check.
             return Err(Suspend::Yield);
         };
         let store = cx.replica.store();
         if !self.hold.as_ref().is_some_and(|hold| store.is_held(hold)) {
             return Err(Error::ReadEnded.into());
         }
-        // With an earlier store format, the leader may report the result before this member has
-        // applied the write.
+        // With an older store format, a member can get the result of a write from the leader before it has applied the write itself. Wait for that, because the deleted keys are read from the local store.
         if store.revision() < at {
             return Err(cx.sleep_or_fail(Error::NotCaughtUp));
         }
@@ -226,11 +221,10 @@ fn clear_prev_kv(request: &mut TxnRequest) -> bool {
     had_any
 }
 
-/// Builds the outline of a chunked response: the encoded fields, with a range to read wherever keys
-/// are missing.
+/// Describes a large transaction response as a list of parts that `ChunkedResponse` sends. Small fields are encoded at once. For the keys of a range or of `prev_kvs`, the list has only the request, which is read later.
 #[derive(Default)]
 struct OutlineBuilder {
-    /// True if the results of ranges are empty placeholders, whose keys must still be read.
+    /// True if the store has evaluated the transaction without reading its ranges, as for a large read-only one. Their empty results are then replaced by requests to read the keys later.
     lacks_ranges: bool,
     items: Vec<OutlineItem>,
     /// The deletes that were added so far. A key that two of them cover is returned only by the
@@ -272,9 +266,7 @@ impl OutlineBuilder {
     fn add_delete(&mut self, request: &DeleteRangeRequest, response: &DeleteRangeResponse) {
         self.items.push(OutlineItem::Fields(response.encode_to_vec()));
         let ranges = self.deleted.add(request).into_iter();
-        // The deleted keys are read at the revision before the response's. If nothing was deleted,
-        // the transaction may have created no revision, and that read would go back too far. So
-        // skip it.
+        // `prev_kvs` is filled by reading the deleted range at the revision before the response's. Skip that if nothing was deleted: the transaction may then have created no revision, and the read would find keys that an earlier write has deleted.
         if request.prev_kv && response.deleted > 0 {
             self.items.extend(
                 ranges.map(|request| OutlineItem::Keys(RangeKeys { tag: PREV_KVS, request })),

@@ -38,7 +38,7 @@ use crate::types::{ClaimWithdrawal, Command, LockClaim};
 /// The TTL, in seconds, of the lease that is granted for a candidate whose request names none.
 const DEFAULT_TTL_S: i64 = 60;
 
-/// The key range of one lock or election, with a call's running search and watchers in that range.
+/// One call's view of the keys that wait for a lock or election: their key range, the unfinished search for the oldest or the preceding key, and the watchers that wake the call when those keys change.
 pub(crate) struct LockQueue {
     prefix: Bytes,
     end: Bytes,
@@ -124,14 +124,11 @@ pub(crate) struct LockCandidate<R> {
     /// value.
     value: Option<Bytes>,
     stage: LockStage,
-    /// The id under which the store notes that this call needs the key. It is assigned at the first
-    /// attempt to join the queue.
+    /// The id by which the store records that this call uses the candidate's key. A retried call shares the key, so cancelling a call deletes it only if no other id remains. The id is assigned at the first attempt to join the lock's queue.
     claim_id: Option<u64>,
-    /// The store's claim epoch when the call last proposed to join the queue. The store ignores
-    /// that proposal if its epoch has been raised since.
+    /// The value of a counter in the store when this call last proposed its key. The store ignores the proposal if the counter has risen since. A cancelled call raises it, so that its delayed proposal cannot create the key after the clean-up.
     epoch: u64,
-    /// True if an earlier call created the key. If that key is deleted while the lease still
-    /// exists, this call joins the queue again instead of failing.
+    /// True if the candidate's key already existed, because an earlier call with the same lease created it. That call's clean-up may still delete the key. So if the key disappears while the lease exists, this call joins the lock's queue again instead of failing.
     is_retry: bool,
     /// True if the request names no lease, so that the call grants one itself.
     needs_own_lease: bool,
@@ -142,12 +139,11 @@ pub(crate) struct LockCandidate<R> {
 enum LockStage {
     /// The call is creating its key.
     Joining,
-    /// The store has rejected the key with this error. The call is revoking the lease that it
-    /// granted for itself.
+    /// Creating the candidate's key has failed with this error. Before it returns the error, the call revokes the lease that it granted because the request named none.
     Rejected(Error),
     /// The call is searching for the key just before its own.
     Searching { has_waited: bool },
-    /// The call is waiting for the deletion of this key, which is just before its own.
+    /// The call waits for the deletion of this key, which belongs to the candidate just before it in the lock's queue.
     Behind(Version),
     /// No older key exists. If the call has waited, it must confirm with a read index that its own
     /// key still exists.
@@ -178,8 +174,7 @@ impl<R> LockCandidate<R> {
         }
     }
 
-    /// Creates the candidate's key, and first a lease if it has none. A key that already exists
-    /// keeps its position in the queue.
+    /// Adds the caller to the lock's queue by creating the key `NAME/LEASE`, after granting a lease if the request names none. If an earlier call has created that key, it keeps its position in the queue.
     fn join(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let leader_key = &mut self.leader_key;
         if leader_key.lease == 0 {
@@ -194,8 +189,7 @@ impl<R> LockCandidate<R> {
         );
         leader_key.key = [&self.queue.prefix, id.as_bytes()].concat().into();
         let (_, CommandEffect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
-            // The store ignored the command, because another call has raised the claim epoch since
-            // it was built. Build and propose it again in the next run.
+            // The store ignored the command. A cancelled `Lock` call whose own command had an unknown outcome has invalidated all such commands in flight, by raising the store's `claim_epoch`. Yield, so that this one is built and proposed again.
             return Err(Suspend::Yield);
         };
 
@@ -214,8 +208,7 @@ impl<R> LockCandidate<R> {
     fn claim(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Command> {
         let LeaderKey { key, lease, .. } = self.leader_key.clone();
         let claim = LockClaim { key, lease, value: self.value.clone(), ..LockClaim::default() };
-        // Validate the equivalent transaction, and reserve the budgets for its cost. Its command is
-        // not needed.
+        // Joining the lock's queue has the effect of a transaction that creates the key. Validate that transaction, and wait for the resources that it would need. Discard its command, because `Command::Claim` is logged instead.
         txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
         self.claim_id = self.claim_id.or_else(|| claims.open(cx.replica));
@@ -226,17 +219,14 @@ impl<R> LockCandidate<R> {
         Ok(Command::Claim(Box::new(LockClaim { id, epoch: self.epoch, granted, ..claim })))
     }
 
-    /// Returns the command that removes the key of an ended call from the queue, or `None` if the
-    /// call holds the lock or never joined.
+    /// Returns the command that takes an ended `Lock` or `Campaign` call out of the lock's queue, so that its key does not block other candidates. Returns `None` if the client has received the lock, or if the key was definitely never created.
     fn withdrawal(&self, id: u64, state: &CallState) -> Option<Command> {
         let is_queued = match self.stage {
             LockStage::Joining | LockStage::Rejected(_) => false,
             LockStage::Granted => state.is_cancelled,
             LockStage::Searching { .. } | LockStage::Behind(_) | LockStage::First { .. } => true,
         };
-        // If the command that joins the queue has an unknown outcome, it may reach the log after
-        // this withdrawal, and its key would then stay. So raise the epoch, which makes the store
-        // ignore that command.
+        // If the command that creates this call's key has an unknown outcome, it may reach the log after this removal, and the key would then block the lock. So raise the store's `claim_epoch` above the value in that command, which makes the store ignore it.
         let min_epoch = if state.is_write_unresolved { self.epoch.saturating_add(1) } else { 0 };
         let withdrawal = ClaimWithdrawal { key: self.leader_key.key.clone(), id, min_epoch };
         (is_queued || state.is_write_unresolved).then(|| Command::Withdraw(Box::new(withdrawal)))
@@ -244,8 +234,7 @@ impl<R> LockCandidate<R> {
 }
 
 impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
-    /// Advances the call by one [`LockStage`]. After joining, each run first checks that the
-    /// candidate's key still exists.
+    /// Advances a `Lock` or `Campaign` call by one [`LockStage`]. Once the candidate's key is created, each step first checks that it still exists, because it is deleted if its lease expires.
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>> {
         match &self.stage {
             LockStage::Joining => match self.join(cx) {
@@ -321,8 +310,7 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
         self.queue.reset(cx);
         let Some(id) = self.claim_id else { return };
         if cx.state.applied.is_some() && !matches!(self.stage, LockStage::Rejected(_)) {
-            // The call was cancelled while its write was in flight. Process the result, so that the
-            // stage shows whether the key must be withdrawn.
+            // The call was cancelled while its write was in flight, and the result has now arrived. `join` processes that result, so that `stage` shows whether the candidate's key was created and must be removed from the lock's queue.
             let _ = self.join(cx);
         }
         let withdrawal = self.withdrawal(id, cx.state);

@@ -65,8 +65,7 @@ impl RangePageStream {
         if !cx.replica.reader().advance_read(&mut self.counting, cx.shared.limits.keys_per_slice)? {
             return Err(Suspend::Yield);
         }
-        // If the store has freed the versions that were being counted, the count has restarted at a
-        // newer revision. It then no longer matches the keys that are sent.
+        // The keys are counted and sent by two separate reads, which must see the same revision. If the store has freed that revision, the count has restarted at a newer one and may not match the keys, so fail.
         if !cx.replica.store().is_open(&self.view)
             || self.counting.revision() != self.view.revision()
         {

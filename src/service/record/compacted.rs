@@ -55,8 +55,7 @@ impl CompactedWatches {
         None
     }
 
-    /// Ends the interval if it is over. Returns the record for its final line, if any watches were
-    /// suppressed.
+    /// Resets the limits on log lines for compacted watches once their interval is over. If any watches were not logged because of those limits, returns one of them with the number of the others, for a summary line.
     pub(in crate::service) fn tick(&mut self, now_ms: u64) -> Option<(LogReason, CallRecord)> {
         if now_ms < self.ends_at_ms {
             return None;

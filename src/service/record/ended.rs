@@ -107,17 +107,14 @@ pub(in crate::service) struct CallTrace {
     pub(in crate::service) times: CallTimes,
     /// The time at which the call's current wait began.
     pub(in crate::service) since_ms: u64,
-    /// The total time for which committed entries had waited to be applied on this member, as of
-    /// the start of the current wait. The amount by which that total grows during the wait counts
-    /// as `store_ms`.
+    /// A reading of the member's running total of the time in which committed entries were waiting to be applied, taken when the call's current wait began. Its growth during that wait is reported as time in the store (`store_ms`), not as time waiting for the quorum.
     pub(in crate::service) behind_ms: u64,
     pub(in crate::service) response_bytes: u64,
-    /// The client has sent a request on its stream.
+    /// True if the client has sent a request on this two-way stream. `mokv top` counts each such request as a call, and so does not count the stream itself.
     pub(in crate::service) has_requests: bool,
     /// True once the last response has been passed to the transport.
     pub(in crate::service) has_responded: bool,
-    /// The record of a write, begun when it is proposed. Afterwards the caller's name could not
-    /// always be found, because the write may delete that user or change its id.
+    /// The unfinished log record of the call's write, if it will be logged. It is created at the proposal, while the caller's name can still be looked up: the write may delete that user or change its id.
     pub(in crate::service) draft: Option<Box<CallRecord>>,
 }
 

@@ -15,10 +15,9 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::service::context::HandlerContext;
 use crate::types::Revision;
 
-/// The part of a watcher's memory budget that stays reserved until its watch id is released.
+/// The memory that is counted for remembering a watch id. It stays reserved after a watch has ended as compacted, because the id is kept to answer the client's cancel request.
 pub(super) const ID_BYTES: usize = 32;
-/// A stream may keep this many ids of compacted watches, even if it has never had as many watches
-/// at once.
+/// The ids of watches that ended as compacted are kept to answer later cancel requests. A stream keeps as many as it has ever had watches at once, but may always keep this many.
 const MIN_KEPT_IDS: usize = 64;
 
 impl WatchStream {
@@ -48,8 +47,7 @@ impl WatchStream {
         });
     }
 
-    /// Reserves `bytes` for a new watch. If the budget is exhausted, evicts ids of compacted
-    /// watches to free them. Returns false if that is not enough.
+    /// Reserves `bytes` of the memory budget for a new watch. If the budget is exhausted, frees memory by forgetting ids of watches that ended as compacted, which are kept only to answer cancel requests. Returns false if that is not enough.
     pub(super) fn reserve_memory(&mut self, bytes: usize) -> bool {
         let wanted_bytes = self.memory.amount() + bytes;
         if self.memory.resize(wanted_bytes) {

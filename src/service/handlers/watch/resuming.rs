@@ -21,8 +21,7 @@ use crate::types::Revision;
 const EXPIRY_INTERVAL_MS: u64 = 100;
 
 impl WatchStream {
-    /// Begins to check whether a watcher has missed events since the compacted revision `start`.
-    /// Returns false if that cannot be checked, and the watch must end as compacted.
+    /// Begins to check whether the compacted revisions from `start` on had an event for the watcher `slot`. If they had none, the watch can continue despite the compaction. Returns false if no check is begun, and the watch must end as compacted.
     pub(super) fn begin_resuming(
         &mut self,
         slot: WatcherSlot,
@@ -31,8 +30,7 @@ impl WatchStream {
     ) -> bool {
         let Some(check) = cx.replica.store().begin_resume_check(start) else { return false };
 
-        // mökv's own client learns from a compacted watch how far back the history reaches, so its
-        // watches never resume.
+        // Never continue a watch of mökv's own client past a compaction. That client rereads old revisions to detect a restored cluster, and needs the compaction error to learn which are still readable.
         if cx.state.checks_lineage {
             return false;
         }
@@ -40,8 +38,7 @@ impl WatchStream {
         true
     }
 
-    /// Continues the check of a watcher that starts at a compacted revision. Once it is complete,
-    /// resumes the watcher or schedules its end.
+    /// Continues to check whether the compacted revisions had an event for the watcher `slot`. Once that is known, lets the watcher continue after them if it has missed nothing, and otherwise schedules it to end as compacted.
     pub(super) fn continue_resuming(
         &mut self,
         slot: WatcherSlot,
@@ -57,8 +54,7 @@ impl WatchStream {
 
         match outcome {
             ResumeOutcome::At { next, put: None } => cx.watchers.advance(slot, next),
-            // The watch gets the put at its start revision as an event, unless that revision is
-            // beyond `horizon`, the last one that the stream may send now.
+            // The watch can continue, but must first get a put at its start revision, which the store still has. Send it, unless it lies beyond `horizon`, the last revision that the stream may send now.
             ResumeOutcome::At { next, put: Some(version) }
                 if version.revision() <= self.horizon =>
             {
@@ -80,8 +76,7 @@ impl WatchStream {
         }
     }
 
-    /// Schedules a watch to end as compacted at the next interval. The watcher's next revision must
-    /// be [`NEVER`], so that it gets no events until then.
+    /// Schedules a watch to end as compacted at the next multiple of `EXPIRY_INTERVAL_MS`. The delay slows down clients that retry at once. The watcher's next revision must be [`NEVER`], so that it gets no events meanwhile.
     pub(super) fn schedule_expiry(&mut self, slot: WatcherSlot, cx: &mut HandlerContext<'_>) {
         if self.expiring.is_empty() {
             self.expire_at_ms = (cx.now_ms + 1).next_multiple_of(EXPIRY_INTERVAL_MS);
@@ -91,10 +86,9 @@ impl WatchStream {
         self.expiring.insert(state.id);
     }
 
-    /// Ends the watches that are scheduled to end as compacted, if they are due.
+    /// Ends as compacted the watches in `expiring`, whose events are no longer in the store, once their short delay is over.
     ///
-    /// A pending progress request makes them due at once. If its response came first, their clients
-    /// could resume after the lost events without noticing the gap.
+    /// A pending progress request cuts the delay short. If its response came first, the client could resume those watches at the revision in that response, and would never notice the lost events.
     pub(super) fn end_expired(
         &mut self,
         work_budget: &mut WorkBudget,
