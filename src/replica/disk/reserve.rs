@@ -81,9 +81,7 @@ impl ReplicaPersistence {
             return;
         }
 
-        // Take the lower of two sizes of this server's files, because each can be too high: the
-        // storage counts writes that are not done yet, and the driver counts files of other
-        // programs.
+        // The disk space that this server can use is the free space plus the size of its own files. Both measures of that size can be too high, so take the lower: `storage` includes writes that are not done yet, and the measurement in `disk_use` includes files of other programs.
         let own_bytes = self.storage.disk_usage().total_bytes.min(disk_use.data_bytes);
         let usable_samples = &mut self.reserve.usable_samples;
         if usable_samples.len() == MAX_SAMPLES {
