@@ -41,7 +41,7 @@ pub enum BackupError {
     /// The SHA-256 is wrong.
     #[error("the file is damaged: it does not match the SHA-256 at its end; copy or save it again")]
     HashMismatch,
-    /// The bbolt file lacks this bucket, which every etcd database has.
+    /// The file is a bbolt database, but lacks the named bucket, which every etcd database has.
     #[error("this bbolt file has no bucket `{0}`, so it is damaged or not from etcd")]
     MissingBucket(&'static str),
     /// A key or value in this bbolt bucket is not what etcd writes.

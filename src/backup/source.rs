@@ -84,7 +84,7 @@ pub struct BackupSummary {
     pub etcd: Option<EtcdContents>,
 }
 
-/// The contents of a file of etcd.
+/// A summary of an etcd snapshot for the user: the numbers of its keys, leases, users and roles.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct EtcdContents {
     /// The number of live keys.

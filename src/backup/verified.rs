@@ -28,7 +28,7 @@ use crate::types::{Revision, RevisionBump};
 
 /// A backup whose checksums were verified, and which can be read again for a restore.
 pub struct VerifiedBackup {
-    /// The contents.
+    /// The backup's revision, size and cluster id, as they are shown to the user.
     pub summary: BackupSummary,
     /// Warnings about the data, for the user.
     pub warnings: Vec<String>,
@@ -169,8 +169,7 @@ impl VerifiedBackup {
             progress,
         )?;
 
-        // The backup has the leases of its last revision only. For an earlier revision, any key's
-        // lease may be missing, so treat all versions as if they came from the log.
+        // A backup has only the leases that existed at its last revision. If an earlier revision is restored, any key's lease may be missing, so check the leases of all keys and not only of those that the log wrote.
         let base_versions =
             if revision < self.summary.revision { 0 } else { self.summary.versions };
         let leases = source.add_leases(&keys, base_versions, ttls);
@@ -228,13 +227,9 @@ impl VerifiedBackup {
         self.scan.compacted
     }
 
-    /// Returns the bump (the rise of the revision) for a data directory that `etcdutl` has
-    /// restored, given the wall clock `unix_ms`.
+    /// Returns how far to raise the revision when mökv starts on a data directory that `etcdutl snapshot restore` has written. `unix_ms` is the wall clock.
     ///
-    /// An operator who passed a bump to `etcdutl` wants the revision to exceed all earlier ones.
-    /// But a restore or recovery of mökv derives its revision from the clock, and the usual bump of
-    /// a billion stays far below such a revision. So this bump is derived from the clock too. If
-    /// `etcdutl` made no bump, the revision and the history are kept.
+    /// An operator who passed `--bump-revision` to `etcdutl` wants the revision to exceed all that clients have seen. But mökv's own restores and recoveries derive the revision from the clock, and the usual bump of a billion stays far below such a revision. So the revision is raised according to the clock here too. If `etcdutl` made no bump, the revision and the history are kept.
     #[must_use]
     pub fn bump_after_etcdutl(&self, unix_ms: u64) -> RevisionBump {
         if !self.scan.is_newly_bumped {
@@ -261,8 +256,7 @@ impl VerifiedBackup {
     /// When the target cannot hold the data, or the file cannot be read again.
     pub fn plan(&mut self, target: &RestoreTarget) -> Result<RestorePlan, BackupError> {
         let BackupScan { stats, compacted, .. } = &mut self.scan;
-        // Without `key_count`, the statistics are only an upper bound. If even that fits, exact
-        // sizes would give the same plan, which saves a pass and a table of all keys.
+        // If `key_count` is unset, the memory that the data needs was only estimated from above. Measure it exactly only if that estimate exceeds the budget, because measuring takes another pass over the file and a table of all keys.
         if stats.key_count.is_none() && stats.live_bytes > target.data_budget_bytes() {
             *stats =
                 VersionStats::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?

@@ -39,10 +39,9 @@ const HEADER_BATCH_SIZE: usize = 32;
 /// The number of small segments in the older format 1 that one listing reads. The extents of the
 /// others are inferred from their names.
 const FORMAT_1_BUDGET: usize = 96;
-/// The number of small segments that one large segment counts as in [`FORMAT_1_BUDGET`].
+/// The weight in [`FORMAT_1_BUDGET`] of a large segment in the older archive format. That format has no separate header, so a listing must download such a segment whole to learn its revisions.
 const FORMAT_1_LARGE_COST: usize = 16;
-/// A listing that misses the segment with a base backup's revision is repeated from further back.
-/// The distance grows by this factor each time.
+/// To be fast, a listing of the log starts at the revision of the oldest backup that is needed. If that misses the segment that contains this revision, the listing starts again further back. The distance grows by this factor each time.
 const LOOKBACK_FACTOR: u64 = 16;
 
 /// A range of revisions that can be restored, unless the content of an object is corrupt.
@@ -50,22 +49,20 @@ const LOOKBACK_FACTOR: u64 = 16;
 pub struct RestorableSpan {
     /// The revision of the oldest base backup in the span.
     pub first: TimedRevision,
-    /// The last revision before a hole, a lost object or the end of the log.
+    /// The last revision before the log ends, or before revisions that were never archived or whose object is lost.
     pub last: TimedRevision,
     /// The state at `last` includes every write that was acknowledged before this time.
     pub complete_until_ms: u64,
     /// The first and the last epoch of the span. An epoch is a part of the log in which the source
     /// provably had one history.
     pub(super) epochs: (u64, u64),
-    /// The index in `TimelineCatalog::runs` of the last unbroken part of the log in this span, or
-    /// `None` for a base backup that no log continues.
+    /// The index in `TimelineCatalog::runs` of the unbroken part of the log with which this range of revisions ends. `None` if the range is a single backup that no log continues.
     run: Option<usize>,
 }
 
-/// The objects of a timeline as one listing found them, and the revisions that can be restored from
-/// them.
+/// The backups and log objects of one timeline (the archived history of one cluster), as a listing of the bucket found them, and the revisions that can be restored from them.
 pub struct TimelineCatalog {
-    /// The timeline.
+    /// The handle for reading the listed objects from the bucket.
     pub timeline: ArchiveTimeline,
     /// The base backups, oldest first.
     pub bases: Vec<BaseBackup>,
@@ -73,28 +70,27 @@ pub struct TimelineCatalog {
     pub spans: Vec<RestorableSpan>,
     /// The missing or corrupt parts of the log, keyed by their first revision.
     pub losses: BTreeMap<u64, ArchiveError>,
-    /// The header of the last segment that can be read.
+    /// The header of the newest readable segment, which tells where the log ends and how long it is retained. `None` if the log has no readable segment.
     pub tip: Option<ArchiveSegmentHeader>,
     /// True if a restore may replay the log across a reconnect of the archiver, although no later
     /// base backup confirms that the source cluster stayed the same (`--cross-seams`).
     pub trusts_reconnects: bool,
-    /// The earliest time in the timeline, or `u64::MAX` if it has none.
+    /// The time at which archiving of this cluster began, or `u64::MAX` if that is unknown. A restore to an earlier time looks in the history of an earlier cluster.
     pub(super) begin_ms: u64,
     /// The revision of the oldest base backup, even if a partial listing has left it out of
     /// `bases`.
     pub(super) oldest_base_revision: Option<u64>,
-    /// The error for a corrupt object after `tip`. Its name is taken, so the log cannot be
-    /// continued.
+    /// The error for a corrupt object after the last readable segment. An archiver never overwrites an object, and this one has the name that the next segment needs, so the log cannot be continued.
     pub(super) corrupt_tail: Option<ArchiveError>,
     /// The objects of the log in order, starting with the one that has the oldest base backup's
     /// revision.
     pub(super) objects: Vec<LogObject>,
-    /// The unbroken parts of the log. A hole, a reconnect point or a lost object ends a run.
+    /// The unbroken parts of the log, in order. A part ends where revisions were never archived, where an object is lost, or where the archiver reconnected and could not prove that the cluster was still the same.
     pub(super) runs: Vec<ArchiveExtent>,
 }
 
 impl TimelineCatalog {
-    /// Lists a timeline. With `since`, the listing may omit what only earlier restore points need.
+    /// Lists the backups and the log of one cluster's archived history. `since` is the earliest revision or time that the caller wants to restore, and objects that only earlier ones need may be left out. `None` lists everything.
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
@@ -115,11 +111,9 @@ impl TimelineCatalog {
         TimelineCatalog::list(timeline, since)
     }
 
-    /// Lists the timelines that have an object, the oldest first.
+    /// Lists each timeline (the archived history of one cluster) that is not empty, the oldest first.
     ///
-    /// Skips a timeline without base backups if `is_sufficient` is true for a newer timeline. Its
-    /// listing would begin at the start of the log, and with object lock would scan a delete marker
-    /// for each object that a deleted timeline ever had.
+    /// Skips a timeline without backups if `is_sufficient` accepts a newer one, because listing it can be very slow. It may be a deleted timeline, and in a bucket with S3 Object Lock, the listing would scan a delete marker for every object that it ever had.
     pub(super) fn read_all(
         timelines: &[ArchiveTimeline],
         since: Option<RestorePoint>,
@@ -141,8 +135,7 @@ impl TimelineCatalog {
         Ok(catalogs)
     }
 
-    /// Lists a timeline once: its base backups, and the log from the oldest base backup that
-    /// `since` needs.
+    /// Lists the backups and the log once, without the retries of `read`. If the caller only wants to restore `since` or later, the listing may start at the last backup before that point.
     fn list(
         timeline: &ArchiveTimeline,
         since: Option<RestorePoint>,
@@ -151,12 +144,10 @@ impl TimelineCatalog {
         let begin_ms = bases.iter().map(|base| base.time_ms).min().unwrap_or(u64::MAX);
         let oldest_base_revision = bases.iter().map(|base| base.revision).min();
 
-        // Find the index of the oldest base backup that `since` needs, and drop the earlier ones.
+        // `since` is the earliest point that the caller wants to restore. Find the last backup at or before it, so that earlier backups and their log need not be listed.
         let needed = match since {
             Some(RestorePoint::LATEST) => bases.len().checked_sub(1),
-            // Only a log in the older format 1 is slow to list, because its segments are never
-            // merged. Once a base backup of format 2 exists, which has `uptime_ms` set, list
-            // everything.
+            // Skipping the start of the log only pays off in the older archive format, whose many small segments are never merged. A backup with `uptime_ms` set shows that the archive has the current format, so list everything.
             _ if bases.iter().any(|base| base.uptime_ms > 0) => None,
             Some(RestorePoint::Revision(wanted)) => {
                 bases.iter().rposition(|base| base.revision <= wanted)
@@ -170,9 +161,7 @@ impl TimelineCatalog {
         let oldest = bases.iter().map(|base| base.revision).min().unwrap_or(0);
         let previous = earlier.into_iter().rfind(|revision| *revision < oldest).unwrap_or(0);
 
-        // With object lock, a listing scans a delete marker for each merged segment in its range.
-        // So start as close to the oldest needed base backup as possible, and go further back only
-        // if its revision is not covered.
+        // In a bucket with S3 Object Lock, each segment that a merge has deleted leaves a delete marker, which slows listings down. So start listing at the revision of the oldest needed backup, and go further back only if that misses the log object that continues the backup.
         let is_merged = needed.is_some() && bases[0].uptime_ms > 0;
         let distances =
             std::iter::successors(Some(0), |distance| Some((distance * LOOKBACK_FACTOR).max(1)));
@@ -181,9 +170,7 @@ impl TimelineCatalog {
         for revision in near.chain([previous]).filter(|start| *start > 0) {
             let objects = timeline.list(ArchivePosition { revision, idle_count: 0 })?;
             let first = objects.first().map_or(u64::MAX, |object| object.extent.start.revision);
-            // If the source was idle, pruning may have deleted the segment with the base backup's
-            // own revision. So a merged log also covers the backup if it begins with the next
-            // revision.
+            // The listing reaches far enough back if it includes the backup's own revision. If the cluster was idle, pruning may have deleted the segment with that revision, so in the current format a log that begins with the next revision is enough.
             let max_first = if is_merged { oldest + 1 } else { oldest };
             if first <= max_first {
                 let catalog = TimelineCatalog::new(
@@ -243,10 +230,9 @@ impl TimelineCatalog {
         Ok(catalog)
     }
 
-    /// Fills in the extent of each object, going from the end of the log back to the revision
-    /// `oldest`. Drops earlier objects, lost ones, and those that conflict with their successor.
+    /// Determines the revisions and times that each log object covers, by reading the headers of those whose name does not say. Works backward from the end of the log to the revision `oldest`. Drops earlier objects, missing or corrupt ones, and those whose range conflicts with the next object's.
     fn read_headers(&mut self, oldest: u64) -> Result<(), ArchiveError> {
-        // The objects that stay are moved to the end of `objects`, from the index `kept` on.
+        // Filter `objects` in place while walking backward: those that are kept collect in `objects[kept..]`.
         let mut kept = self.objects.len();
         let mut budget = FORMAT_1_BUDGET;
         let mut prefixes = BTreeMap::new();
@@ -261,8 +247,7 @@ impl TimelineCatalog {
             match next {
                 Some(next) if next.start.revision <= oldest => break,
                 Some(_) if object.has_full_extent => {}
-                // This listing has read as many segments of the older format 1 as it may. So assume
-                // that this segment reaches up to the next one.
+                // A log in the older archive format can have too many segments to read them all, and this listing has reached its limit. Assume without reading it that this segment ends where the next one starts.
                 Some(next) if budget == 0 && is_adjacent && start.revision > next.hole_end => {
                     object.extent = ArchiveExtent { start, end: next.start, ..next };
                 }
@@ -292,9 +277,7 @@ impl TimelineCatalog {
                 }
             }
 
-            // Objects may overlap: two archivers can merge different groups, and a delayed archiver
-            // can store a segment that was already merged. An overlap is accepted if no hole or
-            // change of epoch lies between the two objects.
+            // Objects may overlap: two archivers can merge different groups of segments, and a delayed archiver can store a segment that was already merged. Accept an overlap only if both objects belong to the same unbroken part of the log, so that they hold the same events.
             let ArchiveExtent { end, hole_end, epoch, .. } = object.extent;
             let fits = |next: ArchiveExtent| {
                 end <= next.start
@@ -468,15 +451,13 @@ impl TimelineCatalog {
             .then(|| TimedRevision { revision: run.last_revision(), time_ms: run.to_ms })
     }
 
-    /// Returns true if this timeline is older than `other`, and was still being written after
-    /// `other` began.
+    /// Returns true if archiving of this cluster began before that of `other`, and went on after `other` began. Two clusters then wrote to the archive at once, as during a restore drill, so the newer one need not be the one to restore.
     pub(super) fn overlaps(&self, other: &TimelineCatalog) -> bool {
         self.timeline.number < other.timeline.number
             && self.tip.is_some_and(|tip| tip.extent.complete_until_ms > other.begin_ms)
     }
 
-    /// Returns true if the two timelines overlap, and this one was still being written a whole
-    /// retention after `other` ended.
+    /// Returns true if this cluster and `other` were archived at the same time, and this one was still being archived a whole retention period after `other` stopped. A restore then prefers this one without asking the user.
     pub(super) fn outlasts(&self, other: &TimelineCatalog) -> bool {
         let Some((own, last)) = self.tip.zip(other.tip) else { return false };
         let retention_ms = last.retention_ms.or(own.retention_ms).unwrap_or(u64::MAX);
@@ -506,7 +487,7 @@ impl TimelineCatalog {
         TimedRevision { revision, time_ms: time_ms.max(base.time_ms) }
     }
 
-    /// Returns the newest span that contains this revision and this epoch.
+    /// Returns the newest range of restorable revisions that contains `revision` as it was in `epoch`. The epoch matters because the cluster may have been replaced between two epochs, so that one revision can stand for different states.
     pub(super) fn span_of(&self, revision: u64, epoch: u64) -> Option<&RestorableSpan> {
         self.spans.iter().rfind(|RestorableSpan { first, last, epochs, .. }| {
             (first.revision..=last.revision).contains(&revision)
@@ -523,13 +504,11 @@ impl TimelineCatalog {
     /// Returns the base backups from which a point can be restored, in the order of preference.
     pub(super) fn bases_of(&self, point: &ResolvedPoint) -> Vec<BaseBackup> {
         if let Some(path) = &point.replay_path {
-            // Prefer the path in this listing, which may have more base backups than the listing
-            // that found the point.
+            // The point needs a replay across a reconnect of the archiver. Look up the backups to start from again, because this listing may be more complete than the one that resolved the point.
             return self.replay_path(point.revision).as_ref().unwrap_or(path).earlier_bases.clone();
         }
 
-        // Prefer the newest base backup. Put those from after the requested time last, because they
-        // may have users and roles that did not exist at that time.
+        // Prefer the newest backup, which leaves the least log to replay. Put backups that were taken after the requested time last, because they may have users and roles that did not exist at that time.
         let ResolvedPoint { revision, epoch, requested_ms, .. } = *point;
         let earlier = self
             .bases
@@ -539,7 +518,7 @@ impl TimelineCatalog {
         let mut bases = Vec::from_iter(earlier.copied());
         bases.sort_by_key(|base| base.time_ms > requested_ms);
 
-        // Without an earlier base backup, use a later one that has not compacted the revision yet.
+        // As a last resort, offer a later backup whose own history still contains the revision.
         let span = self.span_of(revision, epoch).filter(|_| bases.is_empty());
         let epochs = epoch..=span.map_or(epoch, |span| span.epochs.1);
         let has_revision =
@@ -610,8 +589,7 @@ pub(super) fn latest_uptime_ms(catalogs: &[TimelineCatalog]) -> Option<u64> {
     tips.chain(bases).max().map(|(_, uptime_or_wall_ms)| uptime_or_wall_ms)
 }
 
-/// Returns true if the log has every revision from the end of `span` to the last of `runs`, so that
-/// only reconnects of the archiver separate them.
+/// Returns true if the log has every revision from the end of `span` to its newest unbroken part, the last of `runs`. Only reconnects of the archiver then lie in between, so the two can be reported as one range of restorable revisions.
 fn is_joined_by_reconnects(runs: &[ArchiveExtent], span: &RestorableSpan) -> bool {
     let joined = runs.chunk_by(is_contiguous).next_back().unwrap_or_default();
     joined.iter().any(|run| run.epoch > span.epochs.1 && has_state(run, span.last.revision))

@@ -14,7 +14,7 @@ use super::prune::{PruneOptions, PruneOutcome, prune, replace_expired};
 use super::restore_point::RestorePoint;
 use super::segment::{ArchivePosition, ArchiveSegment, ArchiveSegmentHeader};
 
-/// A blocking operation on the bucket, which the archiver's driver runs on a separate thread.
+/// A blocking operation on the archive's bucket. The archiver does no I/O itself, so its caller runs each job on a separate thread and passes the result back.
 #[derive(Debug)]
 pub enum BucketJob {
     /// Appends a segment to the log. The position is the start of the preceding segment, if there
@@ -22,19 +22,18 @@ pub enum BucketJob {
     Store(Box<ArchiveSegment>, Option<ArchivePosition>),
     /// Uploads the backup that was downloaded from the cluster, as a base backup.
     Upload(BaseBackup),
-    /// Uploads the downloaded backup to a full volume, and deletes the timeline's older objects,
-    /// all of which have expired.
+    /// Uploads the downloaded backup to a full volume, and deletes this cluster's older backups and log, all of which are older than the retention. That frees space, so that archiving can resume.
     Replace {
         /// The downloaded backup.
         base: BaseBackup,
-        /// The header of the last segment of the expired log.
+        /// The header of the log's last segment when the archiver decided to replace the log. If the log has changed since, another archiver is writing it, and the job deletes nothing.
         expired_tip: Box<ArchiveSegmentHeader>,
-        /// The newest expired base backup.
+        /// The newest backup in the archive when the archiver decided to replace it. If another archiver has stored one since, the job deletes nothing.
         expired_base: Option<BaseBackup>,
     },
-    /// Lists the timeline as a restore of the latest state would, to detect lost objects.
+    /// Lists the newest backup and the log after it, to notice a lost object before a restore needs it.
     Check,
-    /// Deletes what has expired.
+    /// Deletes the backups and log objects that no restore within the retention period needs.
     Prune(PruneOptions),
     /// Merges the log's objects in groups of the given size, starting at the given position.
     Merge(usize, ArchivePosition),
@@ -56,10 +55,10 @@ pub enum BucketJobResult {
     Merged(Result<LogMergeOutcome, ArchiveError>),
 }
 
-/// The latest state of a timeline, as a listing for a restore finds it.
+/// A summary of the newest backup and the log after it, as a listing of the bucket found them. It tells the archiver whether the latest state can be restored, and when a new backup is due.
 #[derive(Clone, Debug, Default)]
 pub struct TimelineCheck {
-    /// The header of the log's last segment.
+    /// The header of the log's last readable segment, after which an archiver continues. `None` if there is none.
     pub(super) tip: Option<ArchiveSegmentHeader>,
     pub(super) newest_base: Option<BaseBackup>,
     /// The newest base backup, if an unbroken log leads from it to the last segment.
@@ -68,8 +67,7 @@ pub struct TimelineCheck {
     pub(super) loss: Option<ArchiveError>,
     /// The size of the log after the newest base backup.
     pub(super) log_bytes: u64,
-    /// The wall-clock time before which every write can be restored. If nothing can be restored, it
-    /// is the start of the timeline.
+    /// The wall-clock time before which every acknowledged write can be restored. If nothing can be restored, it is the time at which archiving of this cluster began, so that the reported lag covers the whole period.
     pub(super) complete_until_ms: Option<u64>,
 }
 

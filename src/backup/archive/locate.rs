@@ -29,8 +29,7 @@ impl TimelineCatalog {
             }
             Some(RestorePoint::Revision(revision)) => (revision, self.epoch_of(revision), None),
             Some(RestorePoint::Time(time_ms)) => match times::find(self, time_ms)? {
-                // The part of the log (the epoch) that was written at that time cannot be restored.
-                // Use the same revision in another epoch, and warn that its history may differ.
+                // The part of the log that was written at the requested time cannot be restored. Try the same revision from the other side of an archiver's reconnect, and warn, because the cluster may have been replaced at that reconnect.
                 (revision, epoch, warning) if self.span_of(revision, epoch).is_none() => {
                     let warning = warning
                         .filter(|inexact| !inexact.is_brief())
@@ -41,15 +40,13 @@ impl TimelineCatalog {
             },
         };
 
-        // The revision must be in a restorable span, or be reachable by a replay across reconnects
-        // of the archiver.
+        // A revision can be restored if a backup and the unbroken log after it cover it. Failing that, the log may be replayed across reconnects of the archiver, if a later backup can confirm the result or the user accepts the risk.
         let span = self.span_of(revision, epoch);
         let path = self.usable_replay_path(revision);
         let last = span.map(|covering| covering.last).or(path.as_ref().map(|across| across.last));
         let last = last.ok_or_else(|| self.outside_spans_error(revision))?;
 
-        // Reject a time that falls into the gap after a restorable span, because later writes are
-        // known to be missing. Only at the end of the timeline is a warning enough.
+        // Reject a time that falls into a gap in the archive, because the last revision before the gap may lack writes from before that time. For a time after the very end of the log, a warning is enough.
         let requested_ms =
             if let Some(RestorePoint::Time(time_ms)) = restore_point { time_ms } else { u64::MAX };
         let is_end =
@@ -85,16 +82,14 @@ impl TimelineCatalog {
             requested_ms,
         };
 
-        // Warn if every usable base backup belongs to another epoch than the requested time,
-        // because the cluster may have been replaced between the two epochs.
+        // Warn if the archiver reconnected between the requested time and every backup from which the revision can be restored. If the cluster was replaced at that reconnect, the restored state is not the one from that time.
         if requested_ms < u64::MAX && self.bases_of(&point).iter().all(|base| base.epoch != epoch) {
             point.warning.get_or_insert(RestoreWarning::OtherEpoch);
         }
         Ok(point)
     }
 
-    /// Returns the latest revision that can be restored, and a warning if the log continues beyond
-    /// it. `reached` is the end of the newest span.
+    /// Returns the latest revision that can be restored, and a warning if the log has later ones that cannot. `reached` is the last revision that the newest backup and the unbroken log after it cover. With `--cross-seams`, the result may lie beyond it, across reconnects of the archiver.
     fn latest(&self, reached: u64) -> (u64, Option<RestoreWarning>) {
         let revision = match self.replay_path(reached + 1).map(|path| path.last.revision) {
             Some(end) if !self.trusts_reconnects => {
@@ -107,7 +102,7 @@ impl TimelineCatalog {
         (revision, end.or(lost).map(RestoreWarning::UnreachableLog))
     }
 
-    /// Returns the newest epoch in which a revision can be restored.
+    /// Returns the number of the newest epoch from which `revision` can be restored, or 0 if there is none. Epochs are the parts of the log between reconnects at which the cluster may have been replaced, so several can contain one revision.
     fn epoch_of(&self, revision: u64) -> u64 {
         let base = self.bases.iter().rfind(|candidate| self.can_reach(candidate, revision));
         let runs = self.runs.iter().filter(|run| has_state(run, revision)).map(|run| run.epoch);

@@ -33,7 +33,7 @@ use super::segment::{
 pub(super) const PROBE_INTERVAL_MS: u64 = 30_000;
 /// The size in memory at which a segment is closed. A single revision may exceed it.
 const FULL_SEGMENT_BYTES: usize = 4 << 20;
-/// The memory that a change or a probe takes, not counting the events.
+/// The estimated memory of one revision or one recorded read in the open segment, apart from the events. It counts toward `FULL_SEGMENT_BYTES`.
 const ITEM_OVERHEAD_BYTES: usize = 96;
 /// The timeout for a resumed watch to resend the last archived revision. That revision never
 /// arrives if a compaction has removed its events.
@@ -41,7 +41,7 @@ const COMPARE_TIMEOUT_MS: u64 = 5000;
 /// The maximum time for which a segment with a change stays open. It waits for a later read of the
 /// source's revision, which proves up to which time the log is complete.
 const PROBE_WAIT_MS: u64 = 500;
-/// The maximum length of each queue of probes: `early_probes` and `unconfirmed_probes`.
+/// The maximum length of `early_probes` and of `unconfirmed_probes`. Both queue the regular reads of the cluster's revision, and would grow without bound while the watch or the bucket is stalled.
 const MAX_PROBES: usize = 16 << 10;
 /// An upper bound for the revisions that any etcd commits in a millisecond.
 const MAX_REVISIONS_PER_MS: u64 = 100;
@@ -58,17 +58,16 @@ pub(super) const LOWER_REVISION: DivergenceReason = "has a lower revision than t
 pub struct SourceStatus {
     /// The cluster id in the response headers.
     pub cluster: u64,
-    /// True if each new or restored cluster gets a random id, as in mökv.
+    /// True if each new or restored cluster gets a random id, as in mökv. An unchanged id then shows that the cluster was not replaced during a reconnect. A rebuilt etcd keeps its id.
     pub has_random_id: bool,
     /// The current revision, from a linearizable read.
     pub revision: u64,
 }
 
-/// A probe (a read of the source's revision) that does not count for the archive's lag yet, because
-/// the segments with its revision are not stored.
+/// A read of the source cluster's revision whose result is not in the bucket yet. Once it is, all writes from before the read are archived, and the reported lag counts from the time of the read.
 #[derive(Clone, Copy)]
 pub(super) struct UnconfirmedProbe {
-    /// The number of this builder's segments that must be stored before the probe counts.
+    /// The number of segments, counted from this builder's first, that must be in the bucket before the revision from this read is archived.
     pub(super) needed_segments: u64,
     /// The monotonic time at which the probe was sent.
     pub(super) sent_ms: u64,
@@ -77,43 +76,40 @@ pub(super) struct UnconfirmedProbe {
 /// States how a revision from the watch relates to those received before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RevisionOrder {
-    /// The revision is the next one, or was already received.
+    /// The watch has skipped nothing: the revision directly follows the last one, or repeats an earlier one.
     InOrder,
     /// The watch has skipped revisions, so this one was not added.
     AfterGap,
 }
 
-/// Collects the revisions and probes of successive watches into segments.
+/// Groups the revisions from the archiver's watches into the segments of the log, together with timed reads of the cluster's revision. It also checks whether each new watch still shows the archived history.
 #[derive(Default)]
 pub(super) struct SegmentBuilder {
-    /// The header of the last closed segment, or `None` until a timeline has begun.
+    /// The header of the last finished segment, after which the next one starts. `None` while the log is empty.
     previous: Option<ArchiveSegmentHeader>,
     /// The last revision that was received or is already archived.
     pub(super) last_revision: u64,
     /// True if the source has compacted `last_revision`, so that no watch can resume there.
     is_compacted: bool,
-    /// True if the source may only continue this timeline once it has resent the last archived
-    /// revision with the same events. That is required if several timelines have its cluster id.
+    /// True while the source cluster has yet to resend the last archived revision with the same events, and is rejected if it cannot. That is required if several histories in the archive have its cluster id, so that the id does not tell which one it continues.
     must_match_last_revision: bool,
     source: SourceStatus,
     /// The monotonic deadline for a new watch to resend the last archived revision. `None` while no
     /// comparison is pending.
     compare_until_ms: Option<u64>,
-    /// True once a source was accepted as the one that continues this timeline.
+    /// True once a watch was opened and did not contradict the archived history. Until then that history may belong to another cluster, so the archiver neither merges it nor shortens its retention.
     pub(super) has_accepted_source: bool,
-    /// A counter that rises with each watch that is not proven to follow the same history as the
-    /// previous watch. Segments carry it in `ArchiveExtent::epoch` until the appender assigns their
-    /// real epoch.
+    /// The number of times that a new watch could not be proven to have reached the same cluster as the log before it. Each segment carries this count in `ArchiveExtent::epoch` until it is appended. The appender marks the log where the count changes, so that a restore does not mix two histories unnoticed.
     pub(super) lineage: u64,
 
-    /// The probes whose revision the watch has not delivered yet, each with the monotonic time at
-    /// which it was sent.
+    /// The reads of the cluster's revision that are ahead of the watch, each with the monotonic time at which it was sent. A read is added to a segment only once the watch has delivered its revision.
     early_probes: VecDeque<(RevisionProbe, u64)>,
-    /// The first probe from this monotonic time on is stored, even if the source is idle.
+    /// The monotonic time from which the next read of the cluster's revision is stored in a segment, even if there are no writes. That shows that the archive of an idle cluster is still up to date.
     pub(super) probe_due_ms: u64,
-    /// The probes that wait for their segments to be stored, oldest first.
+    /// The reads of the cluster's revision whose results are not in the bucket yet, oldest first. The reported lag drops as each of them is stored.
     pub(super) unconfirmed_probes: VecDeque<UnconfirmedProbe>,
 
+    /// The content of the segment that is being filled.
     open: SegmentContent,
     open_bytes: usize,
     /// The monotonic time at which the open segment should be closed, or `None` if nothing in it
@@ -125,12 +121,12 @@ pub(super) struct SegmentBuilder {
     closed_count: u64,
 }
 
-/// The result of comparing a new watch with the log.
+/// States whether a newly opened watch is known to have reached the same cluster as the one in the archive's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ComparisonOutcome {
-    /// The watch continues the history in the log.
+    /// The cluster was not replaced, so a restore can replay the log across this reconnect.
     Proven,
-    /// The watch may follow another history, so a new lineage begins.
+    /// The cluster may have been rebuilt or restored. The log continues, but is marked at this point, and a new full backup is taken.
     Unproven,
 }
 
@@ -161,15 +157,13 @@ impl SegmentBuilder {
         self.compare_until_ms.is_some()
     }
 
-    /// Handles a newly opened watch. Fails if the source evidently has another history, and records
-    /// a hole if it has compacted revisions that are not archived.
+    /// Handles a newly opened watch. Fails if the cluster id or the revision shows that this is not the archived cluster. If the cluster has compacted revisions that are not archived yet, adds a segment that records them as missing.
     pub(super) fn on_watch_opened(
         &mut self,
         now: ClockReading,
         source: SourceStatus,
     ) -> Result<(), DivergenceReason> {
-        // A restored etcd keeps its id. If no revision can be compared, a restore that bumped the
-        // revision shows only in that the revision has risen faster than real writes can explain.
+        // Detect an etcd that was restored with a revision bump. It keeps its cluster id, and has compacted the last archived revision, so no events can be compared. The only sign is that its revision has risen faster than real writes could have raised it.
         let is_bumped = |previous: ArchiveSegmentHeader| {
             let unseen_ms =
                 now.wall_ms.abs_diff(previous.extent.complete_until_ms) + PROBE_INTERVAL_MS;
@@ -198,8 +192,7 @@ impl SegmentBuilder {
             return Ok(());
         }
 
-        // Nothing can be compared. The history is still proven for a new timeline, and at revision
-        // 1, where every history is empty.
+        // The watch cannot resend the last archived revision for comparison. Even so, no two histories can be mixed if the log is still empty, or ends at revision 1, where every store is empty.
         let is_proven = self.previous.is_none() || !has_hole && self.last_revision <= 1;
         let outcome =
             if is_proven { ComparisonOutcome::Proven } else { ComparisonOutcome::Unproven };
@@ -218,7 +211,7 @@ impl SegmentBuilder {
         Ok(())
     }
 
-    /// Ends the comparison of a new watch with the log.
+    /// Accepts a new watch as continuing the log, and records whether the cluster may have been replaced at this reconnect. Fails if the cluster was required to resend the last archived revision, and has not.
     fn end_comparison(&mut self, outcome: ComparisonOutcome) -> Result<(), DivergenceReason> {
         if self.must_match_last_revision {
             return Err("does not show the last archived revision");
@@ -273,9 +266,7 @@ impl SegmentBuilder {
                 self.open.leases.extend(used);
             }
 
-            // A probe that waits for the watch to catch up has already seen this revision or a
-            // later one. Its response may therefore show an earlier time for the revision than the
-            // arrival does.
+            // Record the earliest time at which the revision is known to have existed. If the watch lags, a read of the cluster's revision may have returned this revision or a later one before the events arrived.
             let received_ms =
                 self.early_probes.front().map_or(u64::MAX, |(probe, _)| probe.received_ms);
             let time_ms = arrival.wall_ms.min(received_ms);
@@ -314,15 +305,13 @@ impl SegmentBuilder {
         Ok(())
     }
 
-    /// Moves the probes whose revision the watch has delivered to the open segment, and closes that
-    /// segment if it is full.
+    /// Adds the queued reads of the cluster's revision to the open segment, as far as the watch has caught up with them. A stored read claims that the log has every earlier write, so it must not precede those writes. Also closes the segment if it is full.
     fn record_reached_probes(&mut self) {
         while !self.is_comparing()
             && let Some((probe, mono_ms)) =
                 self.early_probes.pop_front_if(|(probe, _)| probe.revision <= self.last_revision)
         {
-            // Keep only the first and the last of several probes with the same revision, since they
-            // imply those in between.
+            // Of several consecutive reads that returned the same revision, store only the first and the last. The cluster had that revision in between too.
             match &mut self.open.probes[..] {
                 [.., first, last]
                     if first.revision == probe.revision
@@ -337,17 +326,14 @@ impl SegmentBuilder {
                 }
             }
 
-            // Close the segment at once if this probe (a read of the source's revision) has seen
-            // one of its changes, or if no probe was stored for a long time.
+            // Have the segment stored without waiting if this read of the revision covers one of its changes, because the read dates that change. Do the same if no read was stored for a long time, to show that the archive of an idle cluster is up to date.
             let has_change = probe.revision + self.open.changes.len() as u64 > self.last_revision;
             if has_change || mono_ms >= self.probe_due_ms {
                 self.close_due_ms = Some(0);
                 self.probe_due_ms = mono_ms + PROBE_INTERVAL_MS;
             }
 
-            // The probe shows that the archive is up to date only once the closed segments are
-            // stored, and also the open one if that is due. It replaces an earlier probe that waits
-            // for the same segments.
+            // This read of the revision may lower the reported lag only once all segments that it covers are in the bucket: the closed ones, and the open one if that is about to be closed. Queue it until then, in place of an older read that waits for the same segments.
             let is_open_due = self.close_due_ms == Some(0);
             let needed = if is_open_due { self.closed_count + 1 } else { self.closed_count };
             let is_full = self.unconfirmed_probes.len() >= MAX_PROBES;

@@ -23,16 +23,15 @@ use super::layout::{ArchiveError, BaseBackup, LogObject};
 use super::restore_point::{RestoreWarning, UnrestorablePoint, UnrestorableReason};
 use super::segment::{ArchiveExtent, ArchiveSegment};
 
-/// The maximum uncertainty of a time that is accepted without a warning.
+/// The uncertainty that is tolerated in archived times. A restore to a time does not warn about an inexact revision if the archiver's reads of the revision before and after that time are at most this far apart.
 pub const TOLERANCE_MS: u64 = 2000;
-/// The distance from the requested time within which an observation of the source's revision
-/// counts. A running archiver stores at least two observations in this period.
+/// The window around a requested restore time in which records of the cluster's revision are considered. It is limited so that records from a period with a wrong clock do not affect other periods. A running archiver stores at least two records in this time.
 const NEAR_MS: u64 = 60_000;
 
 /// An observation of the source's revision at some time. For a part of the log that was not read
 /// yet, it holds the bounds of all observations in that part.
 struct TimeEvidence {
-    /// The lowest and the highest revision that the observations can have.
+    /// The lowest and the highest revision that the cluster can have had between `from_ms` and `to_ms`. They are equal for a single observation, and a range for a part of the log that was not read yet.
     revisions: (u64, u64),
     epoch: u64,
     from_ms: u64,
@@ -68,7 +67,7 @@ impl TimeEvidence {
         }
     }
 
-    /// Returns the highest revision and the epoch, which together identify a state of the source.
+    /// Returns the highest revision, and the number of the part of the log (the epoch) that recorded it. Both are needed to identify a state, because the cluster may have been replaced between two epochs.
     fn state(&self) -> (u64, u64) {
         (self.revisions.1, self.epoch)
     }
@@ -83,8 +82,7 @@ struct TimeSearch<'a> {
     loss: Option<(u64, ArchiveError)>,
 }
 
-/// Returns the revision and the epoch that the source had at a time, and a warning if they are not
-/// exact.
+/// Returns the revision that the archived cluster had at `time_ms`, the number of the part of the log (the epoch) that recorded it, and a warning if the cluster may already have had a later revision.
 pub(super) fn find(
     catalog: &TimelineCatalog,
     time_ms: u64,
@@ -103,8 +101,7 @@ pub(super) fn find(
     let mut search = TimeSearch { catalog, time_ms, now_ms, evidence, loss: None };
     search.bisect()?;
 
-    // Read objects and segments on demand, until all decisive evidence consists of real
-    // observations.
+    // The search starts with only the ranges of revisions and times of the log's objects. Download and decode an object only if it could decide the result, and repeat until the result rests on exact records alone.
     let [nearest, reached, conflict, before, after] = loop {
         let decisive = search.decisive_evidence();
         let is_unread = |index: &usize| {
@@ -122,9 +119,7 @@ pub(super) fn find(
         search.read(unread.kind)?;
     };
 
-    // The result is exact if the next probe (a read of the source's revision) saw the same
-    // revision. The nearest evidence must also be within the retention. Beyond it, pruning may have
-    // deleted the segments that would show that a clock was behind.
+    // The result is exact if the archiver's first read of the revision after the requested time returned the same revision. The last record before that time must also be no older than the retention. Otherwise the clock may have been behind, and pruning may have deleted the segments that would show it.
     let retention_ms = catalog.tip.and_then(|tip| tip.retention_ms).unwrap_or(u64::MAX);
     let is_exact = reached
         .zip(after)
@@ -149,10 +144,7 @@ pub(super) fn find(
     Ok((revision, epoch, (!is_exact).then_some(warning)))
 }
 
-/// Returns true if no log continues `base`, while another part of the log passes through its
-/// revision and beyond `time_ms`. Such a base backup may have another history, so it is ignored as
-/// evidence. This happens if the segment that began its epoch was lost, and a second archiver
-/// continued the old epoch.
+/// Returns true if the backup `base` must be ignored in the search for the revision at `time_ms`, because it may be from a replaced cluster. That is so if no log continues it, while the log of another backup passes through its revision and beyond `time_ms`. This happens if the first segment after a reconnect was lost, and a second archiver continued the log from before it.
 fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bool {
     let passes = |RestorableSpan { first, last, .. }: &RestorableSpan| {
         (first.revision..=last.revision).contains(&base.revision)
@@ -164,8 +156,7 @@ fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bo
 }
 
 impl TimeSearch<'_> {
-    /// Reads the segments in the older format 1 around the requested time. The catalog lacks their
-    /// times, so this does a binary search, and assumes that the times rise.
+    /// Finds and reads the segments around the requested time in a log of the older archive format. Such a log has too many segments to read them all, and their names have no times. So this does a binary search, which assumes that the times rise.
     fn bisect(&mut self) -> Result<(), UnrestorablePoint> {
         let objects = &self.catalog.objects;
         let mut unknown =
@@ -183,15 +174,15 @@ impl TimeSearch<'_> {
         Ok(())
     }
 
-    /// Returns the indexes of the evidence that decides the search, in this order:
+    /// Returns the indexes of the records that determine the cluster's revision at the requested time, in this order:
     ///
-    /// 1. the nearest observation before the requested time;
-    /// 2. the last revision that was reached by then;
-    /// 3. a later probe with a lower revision, which shows that a clock was set back;
-    /// 4. the last probe before the time;
-    /// 5. the first probe after the time.
+    /// 1. the latest record from before that time;
+    /// 2. the record with the highest revision that was reached by then;
+    /// 3. a later read that returned a lower revision, which shows that a clock was set back;
+    /// 4. the archiver's last read of the revision before that time;
+    /// 5. its first read after that time.
     ///
-    /// An index may refer to an unread part of the log that could contain such evidence.
+    /// An index may refer to an unread part of the log that could contain such a record. The caller then reads that part and asks again.
     fn decisive_evidence(&self) -> [Option<usize>; 5] {
         let time_ms = self.time_ms;
         let all = self.evidence.iter().zip(0..);
@@ -230,7 +221,7 @@ impl TimeSearch<'_> {
         [Some(nearest), last, conflict, before, after].map(|chosen| Some(chosen?.1))
     }
 
-    /// Reads an object or decodes a segment, and adds the finer evidence that it contains.
+    /// Replaces an unread part of the log by its details. Downloading an object gives the ranges of revisions and times of its segments, and decoding a segment gives the exact time of each revision.
     fn read(&mut self, unread: EvidenceKind) -> Result<(), UnrestorablePoint> {
         let TimelineCatalog { timeline, objects, .. } = self.catalog;
         let (extent, read) = match unread {
@@ -242,8 +233,7 @@ impl TimeSearch<'_> {
                     )
                 };
                 let add = |all: Vec<ArchiveSegment>| {
-                    // The catalog assumed that this unread segment of format 1 ends where the next
-                    // one starts. If it ends earlier, an object is missing.
+                    // In the older archive format, the listing does not read every segment, and assumes that each ends where the next one starts. If this one turns out to end earlier, an object after it is missing.
                     let end = all[all.len() - 1].header.extent.end.revision;
                     if end < objects[index].extent.end.revision {
                         self.loss.get_or_insert_with(|| (end, timeline.missing_error(end)));
@@ -278,8 +268,7 @@ impl TimeSearch<'_> {
 
         let mut next = extent.start.revision;
         for together in content.changes.chunk_by(|one, other| one.time_ms == other.time_ms) {
-            // The older format 1 stores no reads of the source's revision. So if a change arrived
-            // while a watch was open, its arrival counts as the time of its write.
+            // The older archive format stores no reads of the cluster's revision, so nothing else shows until when the previous revision was current. If the watch delivered this change live, assume that it was written when it arrived.
             if segment.header.is_format_1() && !together[0].is_late {
                 add(EvidenceKind::NotPassed, next - 1, together[0].time_ms);
             }

@@ -85,12 +85,11 @@ impl SortedRun {
 /// bounded steps. A first pass computes its size, and a second pass writes it.
 pub(crate) struct EtcdEncoder {
     runs: Vec<SortedRun>,
-    /// The next version of each run in this pass: its revision, the run and the position.
+    /// The heap that merges the sorted batches in `runs` into the revision order that etcd needs. It has the next version of each batch, as its revision, the batch's index and its index in the batch.
     heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
     /// The revision of the last version that was written, and its sub-revision.
     last_key: (Revision, u64),
-    /// The store's revision, if a restore may have bumped it to that value. No version then has
-    /// this revision, so an empty record must be written for it.
+    /// The store's revision, if a restore may have raised the store to it without a write. etcd takes its revision from its last record, so the encoder adds an empty record at this revision unless a key has it.
     bumped_to: Option<Revision>,
     /// The records that this pass has yet to visit, and those for the next pass.
     records: [SmallBucketRecords; 2],
@@ -268,7 +267,7 @@ impl EtcdEncoder {
         Some(0)
     }
 
-    /// Passes the next record of a small bucket to the writer, and returns its size.
+    /// Passes the next record of a bbolt bucket other than `key`, such as a lease or a user, to the writer. Returns the size of its value, or `None` at the end of the bucket.
     fn visit_record(&mut self, bucket: &str) -> Option<usize> {
         let [this_pass, next_pass] = &mut self.records;
         let (key, value) =
@@ -283,8 +282,7 @@ impl EtcdEncoder {
         Some(len_bytes)
     }
 
-    /// Makes the version at `position` the next one of its run in the merge. In the second pass, a
-    /// run that is exhausted is freed.
+    /// Puts the version at `position` of the sorted batch `run` on the heap that merges all batches by revision. If the batch is exhausted, frees it, unless this pass only computes the file's size and the batch is needed again.
     fn advance(&mut self, run: usize, position: usize) {
         match self.runs[run].revision(position) {
             Some(revision) => self.heads.push(Reverse((revision, run, position))),

@@ -69,8 +69,7 @@ impl EtcdCompaction {
     }
 }
 
-/// Reads an etcd file as a sequence of snapshot parts. The header part is blank, because the
-/// restore plan fills it in.
+/// Reads an etcd database as the sequence of parts that mökv's own snapshots have: a header, users, leases, key versions and a footer. The header has no revisions, because the restore decides later how much history to keep.
 pub(crate) struct EtcdSnapshotReader<R> {
     bolt: BoltReader<R>,
     bytes: u64,

@@ -29,8 +29,7 @@ pub(super) struct ArchiverMetrics {
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
     pub(super) without_retention: IntGauge,
-    /// The timelines (histories of earlier clusters) that the last pruning found to have ended more
-    /// than a retention ago. Each scrape copies their sizes to `expired_bytes`.
+    /// The histories of clusters that have not been archived for longer than their retention, as of the last pruning. They take up space until the operator deletes them, so each scrape exports their sizes in `expired_bytes`.
     expired: Mutex<Vec<ExpiredTimeline>>,
     expired_bytes: IntGaugeVec,
     pub(super) holes: IntCounter,
@@ -110,8 +109,7 @@ impl ArchiverMetrics {
         metrics
     }
 
-    /// Returns the timelines that ended more than a retention ago, which only the operator can
-    /// delete.
+    /// Locks the list of archived histories that are older than their retention. They are never deleted automatically, so their sizes are exported to remind the operator.
     pub(super) fn expired(&self) -> MutexGuard<'_, Vec<ExpiredTimeline>> {
         self.expired.lock().unwrap_or_else(PoisonError::into_inner)
     }

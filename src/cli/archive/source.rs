@@ -65,7 +65,7 @@ pub(super) struct ReceivedRevision {
     _memory: OwnedSemaphorePermit,
 }
 
-/// An event from the source cluster, which the driver passes to the archiver.
+/// A message from the task that watches the archived cluster to the main loop of `mokv archive run`, which passes it on to the archiver state machine.
 pub(super) enum ArchiverEvent {
     Opened(FeedSource, SourceStatus),
     /// A batch of revisions, and the TTLs of the leases that they use.

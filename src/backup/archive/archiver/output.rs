@@ -28,8 +28,7 @@ pub enum ArchiverAction {
     Run(BucketJob),
     /// Logs a notice for the operator.
     Report(ArchiverNotice),
-    /// Ends this archiver. The driver passes the [`ArchiverCarryOver`] state on to the next
-    /// `ArchiverStart`.
+    /// Ends this archiver. The caller then lists the archive again and creates a new one. It passes [`ArchiverCarryOver`] on, so that the new archiver does not run into the same problem.
     End(ArchiverEndReason, ArchiverCarryOver),
 }
 
