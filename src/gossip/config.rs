@@ -19,7 +19,7 @@ const MIN_PROBE_TIMEOUT_MS: u64 = 200;
 /// The identity and addresses that this member announces when it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipIdentity {
-    /// The id from the data directory.
+    /// This member's node id. It is stored in the data directory, so it survives restarts.
     pub id: NodeId,
     /// The human-readable name, at most 255 bytes. An earlier member may have had the same name.
     pub name: String,

@@ -20,13 +20,13 @@ use crate::types::NodeId;
 
 use super::limits::MAX_MEMBERS;
 
-/// The order of the probes, and the current probe.
+/// Schedules SWIM's probes (pings that test whether a member is alive), one per protocol period. It stores the round-robin order of the members to probe, and the probe that waits for an ack.
 #[derive(Clone, Debug)]
 pub(super) struct ProbeScheduler {
     /// The members to probe in the current round-robin pass, in order. There are no duplicates, and
     /// at most [`MAX_MEMBERS`]. Some may no longer be live.
     probe_order: Vec<NodeId>,
-    /// The number of members at the front of the list that this pass has already probed or skipped.
+    /// The position in `probe_order` of the next member to probe. The members before it were already probed or skipped in this round-robin pass.
     probed_count: usize,
     period_ends_ms: u64,
     probe: Option<ActiveProbe>,
@@ -39,8 +39,7 @@ struct ActiveProbe {
     stage: ProbeStage,
 }
 
-/// The probed member, with its incarnation when the probe began. If the member has raised its
-/// incarnation since, a failed probe must not make the new incarnation a suspect.
+/// The member being probed, with its SWIM incarnation number when the probe began. A failed probe makes only that incarnation a suspect: if the member has announced a greater one since, that is newer evidence that it is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ProbeTarget {
     pub(super) id: NodeId,
@@ -148,7 +147,7 @@ impl ProbeScheduler {
         }
     }
 
-    /// Handles an ack. Returns true if it ended the probe.
+    /// Ends the running probe successfully and returns true, if the ack has that probe's sequence number and comes from the probed member or from a member that was asked to ping it.
     pub(super) fn on_ack(&mut self, seq: u32, sender: NodeId) -> bool {
         let is_acked = self.probe.as_ref().is_some_and(|probe| {
             probe.seq == seq
@@ -179,7 +178,7 @@ impl ProbeScheduler {
         }
     }
 
-    /// Ends the period. Returns the failure if its probe has no ack yet.
+    /// Ends the current SWIM protocol period. Returns a failure if the member probed in it has not acked, so that the caller marks that member as a suspect.
     pub(super) fn end_period(&mut self) -> Option<ProbeFailure> {
         let ActiveProbe { target, stage, .. } = self.probe.take()?;
         let missing_nacks = match stage {
@@ -189,7 +188,7 @@ impl ProbeScheduler {
         Some(ProbeFailure { target, missing_nacks })
     }
 
-    /// Postpones every deadline.
+    /// Postpones the ping timeout and the end of the protocol period by `by_ms`. Called after a pause of this process, so that an ack that is still unread does not count as missing.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         self.period_ends_ms += by_ms;
         if let Some(ActiveProbe { stage: ProbeStage::Direct { until_ms }, .. }) = &mut self.probe {

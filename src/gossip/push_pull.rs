@@ -38,8 +38,7 @@ impl Gossip {
 
         if sender.id == self.config.identity.id {
             if let Some(at) = self.older_duplicate_addr(sender, &updates) {
-                // The request claims that the other process started first. Only a reply counts as
-                // proof of a duplicate, so send that process a request of our own.
+                // The request says that another process with this node's id started first. This node reports itself as a duplicate only on the evidence of a reply to its own request, so send a request to that process's address.
                 self.query_duplicate(at, now_ms);
             }
             return Ok(self.encode_identity(PushPullDirection::Reply, now_ms));
@@ -50,12 +49,9 @@ impl Gossip {
         Ok(self.encode_table(PushPullDirection::Reply, sender.cluster, now_ms))
     }
 
-    /// Handles the reply to this node's push-pull request. Returns the id and cluster of the
-    /// sender.
+    /// Handles the reply to this node's push-pull request (an exchange of whole member tables), and merges the received table. Returns the node id and cluster of the sender.
     ///
-    /// The reply is not merged, and the returned cluster is `None`, in two cases: the sender has
-    /// this node's id (for example, this node dialed its own address), or the sender has no cluster
-    /// and this node only joins an existing one.
+    /// The table is not merged, and the returned cluster is `None`, in two cases. Either the sender has this node's id, for example because this node dialed its own address. Or neither node has a cluster yet, and this node is configured to join only an existing one.
     ///
     /// # Errors
     /// When the reply is corrupt, has another version or cluster, is a request, or comes from an
@@ -91,7 +87,7 @@ impl Gossip {
         self.outbox.queue_push_pull(to, request);
     }
 
-    /// Returns a message with this node's address and first incarnation, which is its start time.
+    /// Returns a message with only this node's own entry, in which the incarnation number is the start time of this process. Two processes with the same node id exchange it to find out which of them started first.
     fn encode_identity(&self, direction: PushPullDirection, now_ms: u64) -> Bytes {
         let mut writer = GossipEncoder::push_pull(self.as_sender(), direction);
         let own = self.table.update_for(self.config.identity.id, now_ms);
@@ -169,7 +165,7 @@ impl Gossip {
         }
     }
 
-    /// Returns a message with all updates that a member of `cluster` may receive.
+    /// Encodes the member table as a push-pull message for a receiver in `cluster`. Members of other clusters are left out, so that clusters do not mix.
     fn encode_table(
         &self,
         direction: PushPullDirection,

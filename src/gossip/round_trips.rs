@@ -23,7 +23,7 @@ pub(super) struct RoundTripTracker {
     samples: BTreeMap<NodeId, RecentSamples>,
 }
 
-/// The last two round-trip times that were measured to one member. Both start at 0.
+/// The last two round-trip times that were measured to one member; both start at 0. The smaller one is the estimate, so that a single delayed ack does not raise it.
 #[derive(Clone, Copy, Debug, Default)]
 struct RecentSamples {
     previous_ms: u64,
@@ -37,8 +37,7 @@ struct SentPing {
     seq: u32,
     target: NodeId,
     sent_ms: u64,
-    /// The longest stall of this node since the ping was sent. An ack that arrives during a stall
-    /// is read when the stall ends, so it waited at most this long.
+    /// The longest pause of this process since the ping was sent. The ack may have waited unread in the socket for this long, so up to this much of the measured round trip may not be network delay.
     stall_ms: u64,
 }
 
@@ -54,21 +53,18 @@ impl RoundTripTracker {
         let ping = self.pings.iter().find(|ping| (ping.seq, ping.target) == (seq, sender));
         let Some(&SentPing { sent_ms, stall_ms, .. }) = ping else { return };
 
-        // A member that resumes from a pause acks all its pings at once. Drop the other pings, so
-        // that the pause gives only one sample.
+        // A member whose process was paused acks all the pings that it missed at once, and each ack would look like a long round trip. Forget the other pings to that member, so that one pause gives only one slow measurement.
         self.pings.retain(|ping| ping.target != sender);
 
         let samples = self.samples.entry(sender).or_default();
-        // Up to `stall_ms` of the measured time may be this node's own stall. Within that range,
-        // stay as close as possible to the previous sample.
+        // If this process was paused, the ack may have waited unread for up to `stall_ms`, so the true round trip lies between `took_ms - stall_ms` and `took_ms`. Take the value in that range that is closest to the previous measurement.
         let took_ms = now_ms.saturating_sub(sent_ms);
         let sample_ms = samples.latest_ms.clamp(took_ms.saturating_sub(stall_ms), took_ms);
         *samples =
             RecentSamples { previous_ms: samples.latest_ms, latest_ms: sample_ms, latest_seq: seq };
     }
 
-    /// Records that this node's process did not run for `stall_ms`, which may have delayed the acks
-    /// of all pending pings.
+    /// Records that this process was paused for `stall_ms`. Acks to the pending pings may have waited unread meanwhile, so up to that much is later discounted from their measured round-trip times.
     pub(super) fn record_stall(&mut self, stall_ms: u64) {
         for ping in &mut self.pings {
             ping.stall_ms = ping.stall_ms.max(stall_ms);

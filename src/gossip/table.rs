@@ -39,7 +39,7 @@ use super::suspicion::SuspicionTimer;
 #[derive(Clone, Debug)]
 pub(super) struct MemberTable {
     own_id: NodeId,
-    /// At most [`MAX_MEMBERS`].
+    /// All known members by node id, including dead and left ones; at most [`MAX_MEMBERS`].
     entries: BTreeMap<NodeId, MemberRecord>,
 }
 
@@ -65,9 +65,9 @@ enum TimedState {
 pub(super) enum MergeOutcome {
     /// No change: the table has the same or newer information.
     Stale,
-    /// Another member has confirmed an existing suspicion.
+    /// The member was already suspected of being dead, and the update names further members whose probes of it failed. That can shorten the time until it is declared dead.
     Confirmed,
-    /// The member is new or has changed.
+    /// The update added the member or replaced its entry, so it must be gossiped on.
     Changed,
     /// No change: the table is full.
     Full,
@@ -221,7 +221,7 @@ impl MemberTable {
         others.filter_map(MemberRecord::deadline_ms).min()
     }
 
-    /// Postpones the end of every suspicion.
+    /// Gives every suspected member `by_ms` more time before it is declared dead. Called after a pause of this process, during which it could not receive refutations.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         for entry in self.entries.values_mut() {
             if let TimedState::Suspect(suspicion) = &mut entry.timed_state {

@@ -34,7 +34,7 @@ pub enum ImpossibleMessage {
     SecondLeader {
         /// The term of the message.
         term: Term,
-        /// The known leader of that term.
+        /// The server that the receiver already knows as the leader of the message's term.
         leader: NodeId,
     },
     /// The leader's commit index is beyond this server's log. This server never acknowledged that
@@ -43,7 +43,7 @@ pub enum ImpossibleMessage {
     Commit {
         /// The commit index in the message.
         commit: Index,
-        /// The last entry of this server's log.
+        /// The index of the last entry in the receiver's log.
         last: Index,
     },
     /// The entry at this index has an older term than the committed entry before it. Terms never

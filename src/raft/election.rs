@@ -69,8 +69,7 @@ pub(super) struct VoteTracker {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct CandidateState {
     votes: VoteTracker,
-    /// The pre-votes for the next term. A candidate starts that pre-vote when its election times
-    /// out, and keeps counting the votes of the current term meanwhile.
+    /// The replies to the pre-vote for the next term, which a candidate starts when its election times out; `None` if no such pre-vote runs. Meanwhile the candidate keeps counting late votes of the current term, so a slow election can still succeed.
     next_pre_votes: Option<VoteTracker>,
 }
 
@@ -78,20 +77,17 @@ pub(super) struct CandidateState {
 /// is reset by contact with a leader and by a new term.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CompetingCandidates {
-    /// True if this server has granted a pre-vote to a candidate that is better suited to lead than
-    /// itself.
+    /// True if this server has granted a pre-vote to a better candidate: one with a more up-to-date log, or with an equal log and a preferred priority, election timeout or id. This server then starts no pre-vote of its own to outbid a worse candidate.
     has_granted_better: bool,
-    /// True if this server has already abandoned its own pre-vote in favour of a better candidate.
-    /// It then does not do so again.
+    /// True if this server has already abandoned its own pre-vote in favour of a better candidate, to avoid a split vote. It does not do so again, because that candidate may be unable to win, and then no leader would be elected.
     pub(super) has_yielded: bool,
-    /// The candidates with a worse rank (health and priority) whose pre-vote request this server
-    /// has answered with a request of its own, so that they yield.
+    /// The less preferred candidates (by `leader-priority` and election timeout) whose pre-vote request this server has answered with one of its own, to make them abandon their pre-vote. That is done only once per candidate, which may be the only server able to win.
     challenged: BTreeSet<NodeId>,
 }
 
 impl VoteTracker {
     fn record(&mut self, voter: NodeId, granted: bool) {
-        // Only the first reply to a request counts.
+        // If a voter replies twice, for example to a repeated request, its first reply stands. So it is never counted as both granting and rejecting.
         if granted && !self.rejected.contains(&voter) {
             self.granted.insert(voter);
         } else if !granted && !self.granted.contains(&voter) {
@@ -182,8 +178,7 @@ impl Raft {
     pub(super) fn reset_election_deadline(&mut self) {
         let timing = &self.config.timing;
         let timeout_ms = if self.now_ms < self.fast_election_until_ms {
-            // The leader's process is known to be dead, so retry as soon as replies can have
-            // arrived.
+            // A refused connection has shown that the leader's process is dead, so there is no leader to wait for. Retry the pre-vote after two round trips instead of a full election timeout.
             MIN_RETRY_MS.max(2 * timing.round_trip_ms())
         } else if self.term() == self.startup_term && self.leader_contact_term.is_none() {
             // This server has seen neither a leader nor a new term since it started. A long
@@ -323,9 +318,7 @@ impl Raft {
             self.resolve_competing_pre_vote(from, last);
         }
 
-        // A candidate that asks a learner for its vote counts that learner as a voter. If the
-        // candidate's log is too old to get the vote, the learner may be the only server that can
-        // win, so it must campaign.
+        // A learner is asked for its vote only by a candidate whose log contains that learner's promotion to voter, so the candidate may need that vote. If the learner must reject it because its own log has a newer term, the learner may be the only server that can win. It then campaigns itself at its next election timeout.
         self.blocks_election |= last.term < self.log.last().term
             && self.log.configuration().learners.contains(&self.config.id);
 
@@ -442,18 +435,13 @@ impl Raft {
         }
     }
 
-    /// Avoids a split vote when this server grants another candidate's pre-vote. If that candidate
-    /// is better, this server abandons its own pre-vote. If this server has the preferred rank, it
-    /// competes with a pre-vote of its own.
+    /// Avoids a split vote when this server grants the pre-vote request of `competitor`. If the competitor has the more up-to-date log, or wins the tie-break between equal logs, this server abandons its own pre-vote. Otherwise, if this server is the preferred leader by `leader-priority` and election timeout, it sends the competitor a pre-vote request of its own.
     fn resolve_competing_pre_vote(&mut self, competitor: NodeId, last: LogPosition) {
         let is_fast_election = self.now_ms < self.fast_election_until_ms;
         if self.is_better_candidate(competitor, last) {
             self.competitors.has_granted_better = true;
 
-            // The other candidate may be unable to receive replies, and so never win. If this
-            // server always yielded to it, no leader would be elected. So this server keeps its
-            // election deadline, and yields only once. Yielding in the fast election after a
-            // leader's crash does not count as that one time.
+            // Abandon this server's own pre-vote in favour of the better candidate, but only once, and keep the election deadline. That candidate may be unable to receive replies and so never win; always giving way to it would leave the cluster without a leader. Giving way in the rapid retries right after a leader's crash does not count as that one time.
             if self.pre_votes_mut().is_some() && !self.competitors.has_yielded {
                 self.competitors.has_yielded = !is_fast_election;
                 self.end_pre_vote();
@@ -463,25 +451,20 @@ impl Raft {
         }
 
         if is_fast_election {
-            // Give the election time to finish before the next pre-vote: the winner's vote may
-            // queue behind writes of its log.
+            // After a leader's crash, pre-votes are retried every few round trips. Postpone this server's next one, so that the candidate that it has just supported can finish: that candidate must first persist its vote, possibly behind pending log writes.
             self.reset_election_deadline();
             self.election_deadline_ms += self.config.timing.voting_ms() * 3 / 2;
 
-            // A preferred candidate gets extra time, because it may be at another site whose
-            // round-trip time has not been measured yet.
+            // Wait longer still if the candidate is preferred as leader, for example by a higher `leader-priority`. It may be at a distant site whose round-trip time has not been measured yet.
             if self.preference_over(competitor).is_lt() {
                 self.election_deadline_ms += 2 * self.config.timing.heartbeat_ms();
             }
         }
     }
 
-    /// Sends a pre-vote request to a candidate with a worse rank (health and priority) than this
-    /// server.
+    /// Sends a pre-vote request to `competitor`, a candidate that is less preferred as leader than this server (by `leader-priority` and election timeout).
     ///
-    /// The request arrives before this server's grant, so that candidate abandons its pre-vote
-    /// before it can win. Each candidate is challenged only once, because it may be the only server
-    /// that is able to win.
+    /// The request arrives before this server's grant of the competitor's pre-vote, so the competitor gives way before it can win. This is done only once per competitor, because it may be the only server that is able to win.
     fn challenge(&mut self, competitor: NodeId) {
         if !self.competitors.challenged.insert(competitor) {
             return;

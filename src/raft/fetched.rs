@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use crate::types::{Entry, Index};
 
-/// The unused entries of the last disk read, and whether another read is in progress.
+/// A buffer of log entries that were read back from the disk and still wait to be sent to a follower or applied. It also records whether a read is in progress, so that only one runs at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct FetchedEntries {
     entries: VecDeque<Entry>,
@@ -13,8 +13,7 @@ pub(super) struct FetchedEntries {
 }
 
 impl FetchedEntries {
-    /// Drops the buffered entries before `index`, and returns the rest. If the entry at `index` is
-    /// not buffered, drops all entries and returns none.
+    /// Returns the buffered log entries from `index` on, and drops the earlier ones, which the caller no longer needs. If the entry at `index` is not buffered, empties the buffer and returns nothing; the caller must then read from the disk again.
     pub(super) fn entries_from(&mut self, index: Index) -> impl Iterator<Item = &Entry> {
         while self.entries.pop_front_if(|entry| entry.index() != index).is_some() {}
         self.entries.iter()

@@ -36,10 +36,9 @@ const MAX_ENTRIES_IN_MEMORY: usize = 512;
 /// The log of one server.
 #[derive(Clone, Debug)]
 pub(super) struct RaftLog {
-    /// The position before the first entry kept. Everything up to it is committed and in the
-    /// snapshot.
+    /// The index and term of the last entry that compaction has dropped; the log begins right after it. All entries up to it are committed and covered by the snapshot.
     base: LogPosition,
-    /// The entries after `base` that are only on disk.
+    /// The terms and configurations of the older entries, which are on disk but no longer in memory. They lie between `base` (the last compacted entry) and `in_memory`.
     disk_only: StoredLogSummary,
     /// The newest entries, which follow those that are only on disk. The whole log is contiguous,
     /// and its terms never decrease.
@@ -47,8 +46,7 @@ pub(super) struct RaftLog {
     in_memory_bytes: usize,
     /// Committed entries that were read back from the disk and wait to be applied.
     fetched: FetchedEntries,
-    /// The newest durable snapshot. Its index is at least `base.index`, and at most the last index
-    /// that was returned to be applied.
+    /// The newest durable snapshot. It covers all compacted entries, and may also cover entries that the log retains for slow followers. It never covers an entry that was not yet handed out to be applied.
     snapshot: SnapshotMeta,
     /// The commit index: a majority has stored the entries up to it, and they never change. It
     /// never falls and never exceeds the last index.
@@ -57,8 +55,7 @@ pub(super) struct RaftLog {
     /// entry is returned once. It never exceeds the commit index or the last index submitted to the
     /// disk.
     applying: Index,
-    /// Entries up to this index were returned in a Ready to be written to disk. Truncation lowers
-    /// it.
+    /// The last entry that was handed to the caller to be written to disk; the write may not have finished. The next Ready contains the entries after it. Truncation lowers it.
     submitted: Index,
     /// The configurations with their indexes, oldest first. The first is committed, so truncation
     /// never removes it. The last is active, because a configuration takes effect when it is
@@ -112,12 +109,12 @@ impl RaftLog {
         log
     }
 
-    /// Returns the position of the last entry, or of the base if the log is empty.
+    /// Returns the index and term of the last entry. If the log is empty, returns those of the last compacted entry.
     pub(super) fn last(&self) -> LogPosition {
         self.in_memory.back().map_or(self.last_disk_only(), LogPosition::from)
     }
 
-    /// Returns whether the entry at `index` must be read from the disk.
+    /// Returns whether the entry at `index` is in the log but not in memory, so that it must be read from the disk before it can be sent or applied.
     pub(super) fn is_disk_only(&self, index: Index) -> bool {
         index > self.base.index && index <= self.last_disk_only().index
     }
@@ -189,10 +186,9 @@ impl RaftLog {
         self.position(position.index) == Some(position)
     }
 
-    /// Returns the last position at or before `limit` whose term is at most that of `limit`, or the
-    /// base. Leader and follower use it to skip whole terms when their logs conflict (§5.3).
+    /// Returns the last entry whose index and term are both at most those of `limit`, or the last compacted entry if there is none. When their logs conflict, leader and follower use it to skip back over whole terms instead of single entries (§5.3).
     pub(super) fn find_conflict_by_term(&self, limit: LogPosition) -> LogPosition {
-        // Terms and indexes never decrease along the log, so a binary search works.
+        // Terms never decrease along the log, so a binary search finds the last entry whose term is at most `limit.term`.
         let position = |index| self.position(Index(index)).expect("it lies in the log");
         let mut low = self.base.index.0;
         let mut high = limit.index.min(self.last_index()).0 + 1;
@@ -276,9 +272,7 @@ impl RaftLog {
         entries
     }
 
-    /// Returns the next committed entries that `limit` allows to be applied, up to `max_bytes`.
-    /// Each entry is returned once. `durable` is the index up to which this server's log is on
-    /// disk.
+    /// Returns the next committed entries to apply, up to `max_bytes`; each entry is returned only once. `limit` decides whether they may go beyond `durable`, the index up to which this server's own log is on disk.
     pub(super) fn take_committed(
         &mut self,
         limit: ApplyLimit,
@@ -311,8 +305,7 @@ impl RaftLog {
         entries
     }
 
-    /// Returns the index from which the driver must read, if the next entry to apply is only on
-    /// disk. Returns `None` if that entry is already buffered or a read is in progress.
+    /// Returns the index from which the caller must read log entries from the disk, if the next entry to apply is not in memory. Returns `None` if no read is needed or one is already in progress.
     pub(super) fn begin_read(&mut self) -> Option<Index> {
         let next = self.applying.next();
         (self.is_disk_only(next) && self.fetched.begin_read(next)).then_some(next)
@@ -406,8 +399,7 @@ impl RaftLog {
         self.configurations.last().expect("the first configuration is never dropped")
     }
 
-    /// Returns the position of the last entry that is only on disk, or the base if there is none.
-    /// The entries in memory follow it.
+    /// Returns the index and term of the entry just before the first one in memory: the last entry that is only on disk, or else the last compacted entry.
     fn last_disk_only(&self) -> LogPosition {
         self.disk_only.last().map_or(self.base, |(index, term)| LogPosition { index, term })
     }

@@ -131,8 +131,7 @@ impl Raft {
             leader.progress.entry(peer).or_insert_with(|| Progress::new(index, self.now_ms));
         }
 
-        // Linearizable reads wait until a majority has answered a heartbeat round. The majority has
-        // just changed, so the answers that have already arrived may now be enough.
+        // Pending ReadIndex requests wait for heartbeat replies from a majority. The new configuration changes who forms a majority, so the replies that have already arrived may now confirm them.
         self.finish_read_rounds();
         index
     }

@@ -115,16 +115,16 @@ pub enum RaftMessage {
     ReadIndex {
         /// The follower's term.
         term: Term,
-        /// The follower's number for the batch.
+        /// Identifies the follower's batch of reads. The leader repeats it in the reply, so that the follower can tell which reads are confirmed.
         batch: u64,
     },
     /// Answers a `ReadIndex` once a majority has confirmed that the sender is still the leader.
     ReadIndexReply {
         /// The leader's term.
         term: Term,
-        /// The follower's number for the batch.
+        /// The id of the follower's batch of reads, copied from the `ReadIndex` request.
         batch: u64,
-        /// The follower may serve the batch once this index is applied.
+        /// The read index: once the follower has applied it, it may serve the linearizable reads that it asked about.
         index: Index,
     },
     /// Makes the target of a leadership transfer campaign at once (thesis §3.10).
@@ -163,9 +163,7 @@ pub enum RaftMessage {
 }
 
 impl RaftMessage {
-    /// The round number that marks a heartbeat, and its reply, as a delivery check (see
-    /// `delivery`). Such a heartbeat is sent on the same connection as the entries, so its reply
-    /// proves that they arrived. It confirms no read.
+    /// The special round number of a heartbeat that tests whether entries reach a follower. Unlike normal heartbeats, it is sent on the same connection as the entries and behind them, so its reply proves that they arrived. That reply confirms no ReadIndex request.
     pub(super) const DELIVERY_CHECK_ROUND: u64 = 0;
 
     /// Returns the term that the message carries.

@@ -26,9 +26,7 @@ use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, RaftRole};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
-/// The margin in µs by which a follower still counts as one of the fastest: its average append
-/// latency is at most 5/4 of the fastest follower's plus this. The fastest followers take turns at
-/// receiving new entries at once, while the others receive them later in batches.
+/// To save disk writes, the leader sends new entries at once only to as many followers as a majority needs, and rotates that among the fastest ones; the others get them slightly later in larger appends. A follower counts as one of the fastest if its average append latency is at most 5/4 of the best one plus this many µs.
 const ROTATION_SLACK_US: u64 = 300;
 
 /// The reason why a proposal was rejected. It was not appended to the log and will never be
@@ -109,9 +107,7 @@ impl Raft {
         self.log.append(entry);
     }
 
-    /// Sends new entries and the commit index to the followers. Entries for a voter whose clients
-    /// do not need them are deferred (held back briefly, to send one larger append), unless that
-    /// voter is required for a majority.
+    /// Sends new entries and the commit index to the followers. If no client of a voter is watching or waiting, and the majority does not need that voter, its entries are held back briefly: one larger append costs it fewer disk writes.
     pub(super) fn replicate(&mut self) {
         self.replicate_to(|peer, progress, log, now_ms| {
             !log.configuration().is_voter(peer) || !progress.try_defer_entries(log, now_ms)
@@ -148,7 +144,7 @@ impl Raft {
         // If no entries are deferred, there is no follower to choose.
         deferred.clone().next()?;
 
-        // Rely on the appends in flight only for followers that are about as fast as the fastest.
+        // Predict that a follower will soon acknowledge what it was sent only if its latency is close to the fastest follower's. Counting on a slower follower for the majority would delay the commit.
         let followers = leader.progress.values();
         let timely = followers.filter(|progress| progress.expected_index(self.now_ms).is_some());
         let fastest_us = timely.map(|progress| progress.latency.average_us()).min().unwrap_or(0);
@@ -158,8 +154,7 @@ impl Raft {
             if is_in_rotation { progress.expected_index(self.now_ms) } else { None }
         };
 
-        // Predict the index that each voter will soon have stored. The voter without a `Progress`
-        // is this leader.
+        // Predict the index that each voter will soon have stored. If a majority will reach the end of the log, no held-back entries need to be sent yet. The one voter without a `Progress` is this leader.
         let last = self.log.last_index();
         let stored = |voter| match leader.progress.get(&voter) {
             Some(progress) => expected(progress).unwrap_or(progress.match_index()),
@@ -170,8 +165,7 @@ impl Raft {
             return None;
         }
 
-        // Choose the fast follower that has been sent the least. The fast followers thus take turns
-        // at receiving entries without delay.
+        // The majority needs another follower. Among those whose entries are held back, prefer a low-latency one, and of those the one that is furthest behind. The fast followers thus take turns at receiving entries at once.
         let needed = deferred.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
         needed.map(|(peer, _)| *peer)
     }
@@ -192,8 +186,7 @@ impl Raft {
         }
     }
 
-    /// Records that a client of the follower `peer` is waiting for the commit of `index`, so the
-    /// leader must not delay messages to that follower.
+    /// Records that a client connected to the follower `peer` is waiting for `index` to commit. Until the leader has sent that commit index to the follower, it does not hold back messages to it for batching.
     pub fn await_commit(&mut self, peer: NodeId, index: Index) {
         if let Some(progress) = self.progress_of(peer) {
             progress.awaited_index = progress.awaited_index.max(index);

@@ -20,9 +20,7 @@ pub struct RaftStatus<'a> {
     pub leader: Option<NodeId>,
     /// The commit index.
     pub commit: Index,
-    /// The leader's commit index one election timeout ago, but at least the first entry of its
-    /// term. A follower that has reached it counts as caught up. `None` if this server is not the
-    /// leader.
+    /// The leader's commit index one election timeout ago, but at least the index of the first entry of its term. A follower that has stored this index counts as caught up; the current commit index would be a moving target under load. `None` if this server is not the leader.
     pub earlier_commit: Option<Index>,
     /// The index of the last entry in the log.
     pub last_index: Index,
@@ -40,8 +38,7 @@ pub struct RaftStatus<'a> {
     pub progress: BTreeMap<NodeId, PeerStatus>,
 }
 
-/// The Raft state that changes with almost every input. It is cheaper to get than the full status,
-/// for callers that check it after each step.
+/// The frequently changing part of a server's Raft state. Unlike `RaftStatus`, it needs no allocation, so callers can check it after every message or tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftSummary {
     /// The role of the server in its term.
@@ -83,8 +80,7 @@ pub enum RoleName {
     Learner,
 }
 
-/// The leader's commit index at each heartbeat, with its time, going back one election timeout. The
-/// oldest is the index that a follower must have reached to count as caught up.
+/// The time and the leader's commit index at each heartbeat of the last election timeout, oldest first. A follower that has stored the oldest of these indexes counts as caught up, for example when the leader chooses a successor.
 #[derive(Clone, Debug)]
 pub(super) struct RecentCommits(VecDeque<(u64, Index)>);
 
@@ -204,8 +200,7 @@ impl Raft {
         }
     }
 
-    /// Returns the leader's commit index of one election timeout ago, or `None` if this server is
-    /// not the leader.
+    /// Returns the leader's commit index of one election timeout ago, or `None` if this server is not the leader. A follower that has stored this index counts as caught up.
     pub(super) fn earlier_commit(&self) -> Option<Index> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         leader.recent_commits.0.front().map(|(_, commit)| *commit)

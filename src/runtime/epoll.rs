@@ -23,7 +23,7 @@ use super::{TaskPriority, with_disk_threads};
 
 /// The time after which a busy run queue pauses, so that the scheduler can look for new I/O.
 const SLICE_TIME: Duration = Duration::from_micros(1500);
-/// A run queue gets one time slice per round for every this many CPU shares of its priority.
+/// Converts the scheduling weight of a task priority (its CPU shares) to time slices: in each pass over the run queues, a priority may run for its weight divided by this many slices.
 const SHARES_PER_SLICE: u16 = 100;
 /// The scheduler polls for new I/O before the next round if it has not done so for this long.
 const IO_INTERVAL: Duration = Duration::from_millis(1);
@@ -42,7 +42,7 @@ struct EpollScheduler(Mutex<RunQueues>);
 #[derive(Default)]
 struct RunQueues {
     runnable: [VecDeque<Runnable>; TaskPriority::ALL.len()],
-    /// Set while the scheduler waits for a task.
+    /// The waker of the scheduler's own tokio task, set while all run queues are empty and it sleeps. Making a task runnable wakes it.
     idle_waker: Option<Waker>,
 }
 
@@ -107,9 +107,7 @@ impl EpollScheduler {
             }
 
             for priority in TaskPriority::ALL {
-                // Poll for I/O between slices. On a thread that only serves clients, all tasks have
-                // the same priority, so its sockets would otherwise wait until that priority has
-                // used all its slices.
+                // A priority may run for several time slices in a row; yield to tokio between them, so that it polls the sockets. Otherwise, on a thread whose tasks all serve clients at one priority, new I/O would go unnoticed until all those slices were used.
                 let mut slices = priority.shares() / SHARES_PER_SLICE;
                 while self.run_slice(priority) && slices > 1 {
                     slices -= 1;

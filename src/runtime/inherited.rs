@@ -18,8 +18,7 @@ use super::net::{DetachedSocket, StreamSocket};
 /// The file descriptors of all live [`InheritableSocket`] guards.
 static INHERITABLE_FDS: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
 
-/// A guard that marks a connection to stay open across a restart by `exec`. Dropping the guard
-/// removes the mark.
+/// While this guard exists, its client connection stays open if the server restarts itself with `exec`, so the client need not reconnect. It must be dropped before anything is read or written, because protocol state does not survive the `exec`.
 pub(crate) struct InheritableSocket<'a>(BorrowedFd<'a>);
 
 impl InheritableSocket<'_> {

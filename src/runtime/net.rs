@@ -240,8 +240,7 @@ impl AsyncRead for StreamSocket {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        // A read that does not fill `out` has drained the socket, so the next read must wait for
-        // readiness.
+        // A read that returns fewer bytes than `out` holds has emptied the socket. The next read then waits for new data first, which saves a system call that would fail with `WouldBlock`.
         let short_read_lens = 1..out.len();
         self.0.poll_call(
             cx,

@@ -130,7 +130,7 @@ impl<T> Future for TaskHandle<T> {
 /// A future that completes after a time.
 #[must_use = "a timer does nothing unless it is awaited"]
 pub enum AsyncTimer {
-    /// An io_uring timer, with microsecond resolution.
+    /// The timer of the io_uring back end, which has microsecond resolution.
     Uring(ring::RingTimer),
     /// A tokio timer, which rounds up to a millisecond.
     Epoll(Pin<Box<tokio::time::Sleep>>),

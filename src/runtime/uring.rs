@@ -31,8 +31,7 @@ use super::ring::{RingFeatures, RingReactor, RingRequest};
 /// The time after which a busy executor polls for new I/O, and lets glommio choose a task queue
 /// again.
 const SLICE: Duration = Duration::from_millis(2);
-/// The time slice passed to glommio: 68 years, so that it never preempts a queue to run its own
-/// reactor.
+/// The preemption interval passed to glommio: 68 years, in effect never. This module polls its own io_uring instance, so glommio must not interrupt tasks to run its own, more expensive I/O reactor.
 const UNUSED_SLICE: Duration = Duration::from_secs(i32::MAX as u64);
 
 thread_local! {
@@ -51,14 +50,14 @@ pub(super) struct UringExecutor {
 
 /// The tasks of this thread's executor. A task's *key* is its index in `all`.
 struct TaskTable {
-    /// For each task: whether it is runnable, and the waker that glommio has given it.
+    /// For each task: whether it has been woken and not polled since, and the waker that makes glommio schedule it. The flags let the executor count the runnable tasks, and so know when it may sleep.
     all: Slab<(bool, Waker)>,
     /// The number of runnable tasks in `all`.
     runnable_count: usize,
-    /// Wakes the reactor task, which polls the ring.
+    /// The waker of the task that submits io_uring requests and collects their completions. It is woken when no other task is runnable, or when the time slice has ended.
     reactor: Option<Waker>,
     slice_end: Instant,
-    /// The main task has ended, so no other task may run again.
+    /// True once the future passed to `run` has completed. The executor is then shutting down, and neither wakes nor polls the remaining tasks.
     is_stopped: bool,
     inbox: Arc<RemoteWakeQueue>,
 }
@@ -73,7 +72,7 @@ struct RemoteWakeQueue {
 struct RemoteWakes {
     /// The keys of the woken tasks.
     keys: Vec<usize>,
-    /// True if the executor is about to sleep, so the next waker must also write to the eventfd.
+    /// True if the executor's thread is asleep or about to sleep. Another thread that wakes one of its tasks must then also write to the executor's eventfd, which ends the sleep; otherwise it saves that system call.
     is_sleeping: bool,
 }
 
@@ -128,7 +127,7 @@ impl UringExecutor {
                 glommio::executor().create_task_queue(shares, Latency::NotImportant, name)
             };
             QUEUES.set(TaskPriority::ALL.map(|priority| match priority {
-                // glommio gives its default queue 1000 shares.
+                // glommio's default queue already has 1000 CPU shares, the weight of `Consensus`, so that priority needs no queue of its own.
                 TaskPriority::Consensus => TaskQueueHandle::default(),
                 _ => queue(priority.shares(), &format!("{priority:?}")),
             }));
@@ -144,8 +143,7 @@ impl UringExecutor {
         // Submit the pending cancellations. The kernel keeps a dropped socket open until its poll
         // request is cancelled.
         with_ring(RingReactor::flush);
-        // Leak glommio's wakers, because they cannot be used or dropped after its executor has
-        // stopped.
+        // Leak the wakers that glommio gave the remaining tasks. Its executor has stopped, and they can neither be used nor dropped after that.
         mem::forget(TASKS.take().map(|tasks| (tasks.all, tasks.reactor)));
         RING.set(None);
         output
@@ -259,9 +257,7 @@ impl TaskTable {
         }
     }
 
-    /// Applies the wakes from other threads, and returns true if no task is runnable afterwards. If
-    /// the executor `will_sleep` and no task was runnable, the next wake from another thread also
-    /// writes to the eventfd.
+    /// Marks the tasks that other threads have woken as runnable. Returns true if no task is runnable afterwards, so that the executor may sleep. If `will_sleep` is true and no task was runnable, also tells the next waking thread to write to the executor's eventfd, which ends the sleep.
     fn apply_remote_wakes(&mut self, will_sleep: bool) -> bool {
         let mut state = self.inbox.state();
         let keys = mem::take(&mut state.keys);
@@ -273,8 +269,7 @@ impl TaskTable {
         self.runnable_count == 0
     }
 
-    /// Marks a task as no longer runnable, and stores its glommio waker. Returns false if the
-    /// executor has stopped, in which case the task must not be polled.
+    /// Called just before the task `key` is polled: clears its runnable flag, and stores the waker with which glommio can schedule it again. Returns false if the executor is shutting down; the task must then not be polled.
     fn begin_poll(&mut self, key: usize, waker: &Waker) -> bool {
         let (is_runnable, stored_waker) = &mut self.all[key];
         stored_waker.clone_from(waker);
@@ -284,14 +279,13 @@ impl TaskTable {
         !self.is_stopped
     }
 
-    /// Wakes the reactor task if no task is runnable or the time slice has ended.
+    /// Called after a task was polled or dropped. If no task is runnable or the time slice has ended, wakes the reactor task, which submits io_uring requests and collects their completions.
     fn end_poll(&mut self) {
         if self.runnable_count > 0 {
             if Instant::now() < self.slice_end {
                 return;
             }
-            // Polling this future once makes glommio switch to another task queue, so that the
-            // reactor task gets to run.
+            // The time slice has ended, but tasks are still runnable. Polling glommio's yield future once makes it switch task queues, so that the task that polls io_uring gets to run and I/O is not starved.
             let glommio = glommio::executor();
             let _ =
                 pin!(glommio.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));

@@ -17,12 +17,11 @@
 
 use super::{MAX_BUMPED_REVISION, Revision};
 
-/// The start of 2026, in Unix milliseconds.
+/// The start of 2026, in Unix milliseconds. After a restore, the store's new revision is derived from the time that has passed since then.
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// The number of revisions by which the clock-derived revision grows per millisecond.
+/// After a restore, the store continues at a revision derived from the wall clock, at this many revisions per millisecond. That exceeds any cluster's average write rate, so the result is above every revision that clients have seen.
 const REVISIONS_PER_MS: u64 = 100;
-/// The minimum increase if the store's revision is already ahead of the clock-derived one. It
-/// covers a day at 11,000 writes per second.
+/// A restore normally raises the revision to a value derived from the wall clock. If the store's revision is already above that value, it is raised by at least this much instead, which covers a day of lost writes at 11,000 per second.
 const FALLBACK_INCREASE: u64 = 1_000_000_000;
 
 /// A request to raise the store's revision above any that clients may have seen. This also discards
@@ -52,33 +51,30 @@ pub enum BumpError {
 }
 
 impl RevisionBump {
-    /// Keeps the revision and the history.
+    /// Leaves the store's revision unchanged and keeps its history, like `--bump-revision=0`.
     pub const NONE: RevisionBump = RevisionBump { min_increase: 0, unix_ms: 0 };
-    /// The minimum increase if the operator specifies none. The new revision then depends only on
-    /// the clock.
+    /// The default of `--bump-revision`, the minimum amount by which a restore raises the store's revision. Any raise satisfies it, so the new revision is simply the one derived from the wall clock.
     pub const DEFAULT_MIN_INCREASE: u64 = 1;
 
-    /// Returns a bump to the clock-derived revision, or [`RevisionBump::NONE`] if `revision` is not
-    /// far enough below that.
+    /// Returns a request to raise the store's revision to the value derived from the wall clock `unix_ms`. Returns [`RevisionBump::NONE`], which changes nothing, if the current `revision` is not at least two below that value.
     #[must_use]
     pub fn to_clock(revision: Revision, unix_ms: u64) -> RevisionBump {
         let bump = RevisionBump { min_increase: RevisionBump::DEFAULT_MIN_INCREASE, unix_ms };
         if bump.is_clock_ahead_of(revision) { bump } else { RevisionBump::NONE }
     }
 
-    /// Returns the compacted revision of a store that a bump has raised to `revision`.
+    /// Returns the compacted revision of a store whose revision was raised to `revision` by a restore or a forced recovery. It is one less, so that a client can list keys at `revision` and then watch from there without being cancelled.
     #[must_use]
     pub fn compacted_at(revision: Revision) -> Revision {
         revision.prev()
     }
 
-    /// Returns true if the clock-derived revision is far enough above `revision`, the store's last
-    /// write, that the revision before it (which becomes the compacted revision) is also above.
+    /// Returns whether the revision derived from the wall clock is high enough to be the new revision of a store that is at `revision`. It must be at least two above, because the revision just before it becomes the compacted revision, and must have no events either.
     fn is_clock_ahead_of(self, revision: Revision) -> bool {
         RevisionBump::compacted_at(Revision(clock_revision(self.unix_ms))) > revision
     }
 
-    /// Returns the revision at which a store with this `revision` continues.
+    /// Returns the revision at which a store that is at `revision` continues after a restore or a forced recovery. It is derived from the wall clock, so that revisions that clients saw before the data loss are not reused. With a `min_increase` of 0, the revision stays unchanged.
     ///
     /// # Errors
     /// When the new revision would exceed [`MAX_BUMPED_REVISION`].
@@ -93,8 +89,7 @@ impl RevisionBump {
             return Err(BumpError::ClockTooFarAhead);
         }
 
-        // If the clock is behind the revision, add a fixed amount plus the clock's low digits, so
-        // that two restores of the same backup still get different revisions.
+        // Normally the new revision is derived from the wall clock. If that would not exceed the store's revision, add a large constant to the revision instead, plus a clock-dependent offset so that two restores of the same backup still get different revisions.
         let start = if self.is_clock_ahead_of(revision) {
             clock_revision
         } else {
@@ -104,8 +99,7 @@ impl RevisionBump {
             return Err(BumpError::RevisionTooHigh(revision));
         };
 
-        // If `start` does not satisfy the minimum increase, add that increase to `start`. Adding it
-        // to `revision` would give every restore of the same backup the same result.
+        // `start`, the clock-dependent new revision, may be less than `--bump-revision` above the old one. Then add the requested increase to `start`, not to the old revision, which would make every restore of the same backup continue at the same revision.
         if min_increase <= start - revision.0 {
             Ok(Revision(start))
         } else if min_increase <= max_increase {
@@ -116,7 +110,7 @@ impl RevisionBump {
     }
 }
 
-/// Converts a wall-clock time to a revision.
+/// Returns the revision at which a store continues if it is restored at the wall-clock time `unix_ms`. It grows faster than clusters write on average, so it exceeds the revisions that clients saw before the restore.
 fn clock_revision(unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS)
 }

@@ -32,15 +32,13 @@ pub struct LockClaim {
     /// The value of the key. `None` keeps the value of an existing key.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: Option<Bytes>,
-    /// The unique id of the call that makes the claim.
+    /// The unique id of the `Lock` or `Campaign` call. The store records it with the key, and deletes the key only once all calls recorded there were cancelled.
     #[prost(uint64, tag = "4")]
     pub id: u64,
-    /// The store's claim epoch (a counter that invalidates claims in flight) when the member
-    /// proposed this claim. The claim is ignored if a withdrawal has raised the epoch since.
+    /// The value that the store's cancellation counter had when this command was proposed. Cancelling a `Lock` or `Campaign` call whose command may still be in flight raises the counter. Commands with a lower value are ignored, so that a cancelled call cannot join the lock's queue afterwards.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
-    /// The id of an earlier claim on the key whose call already holds the lock. If the key has that
-    /// claim, the key is in use, so cancelled calls no longer delete it.
+    /// The id of an earlier `Lock` or `Campaign` call with the same key that has already obtained the lock, if there is one. If the store still lists that call for the key, it stops tracking the key's calls, so that cancelling one of them never deletes a key that holds the lock.
     #[prost(uint64, optional, tag = "6")]
     pub granted: Option<u64>,
 }
@@ -49,45 +47,41 @@ pub struct LockClaim {
 /// other claim remains.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimWithdrawal {
-    /// The key of the claim.
+    /// The key with which the cancelled `Lock` or `Campaign` call queued for the lock or election.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// The id of the claim.
+    /// The id of the `Lock` or `Campaign` call that ended without obtaining the lock.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// Raises the store's claim epoch to at least this number. Claims that were proposed in earlier
-    /// epochs are then ignored, so the withdrawn claim has no effect if it is still in flight.
+    /// Raises the store's cancellation counter to at least this number. Each command that queues a `Lock` or `Campaign` call carries the counter's value from when it was proposed, and is ignored if that is lower. So the cancelled call's own command has no effect if it reaches the log after this one.
     #[prost(uint64, tag = "3")]
     pub min_epoch: u64,
 }
 
-/// One part of the lock claims in a snapshot. A claim records that a `Lock` or `Campaign` call
-/// relies on a key.
+/// Snapshot data that lists which `Lock` and `Campaign` calls wait with which key, so that a key is deleted only when its last call is cancelled. A long list is split over several of these messages.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimSnapshotPart {
-    /// The store's claim epoch; claims that were proposed in an earlier one are ignored. It is
-    /// repeated in every part.
+    /// The store's cancellation counter. A command that queues a `Lock` or `Campaign` call is ignored if it was proposed at a lower value, so that it cannot take effect after its own cancellation. Every part of the snapshot repeats it.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// The claims in this part.
+    /// The waiting `Lock` and `Campaign` calls in this part of the snapshot, each as its key and its id.
     #[prost(message, repeated, tag = "2")]
     pub claims: Vec<StoredClaim>,
 }
 
-/// A lock claim as stored in a snapshot: the record that one `Lock` or `Campaign` call relies on a
-/// key.
+/// A snapshot's record that one `Lock` or `Campaign` call waits with a key. A cancelled call and its retry can share a key, so the key is deleted only when the last such record is removed.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct StoredClaim {
-    /// The key of the claim.
+    /// The key with which the `Lock` or `Campaign` call queues for the lock or election.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// The id of the claim.
+    /// The unique id of the `Lock` or `Campaign` call that relies on the key.
     #[prost(uint64, tag = "2")]
     pub id: u64,
 }
 
 impl LockClaim {
-    /// Returns the transaction that puts the key unless it is present, and then reads it.
+    /// Returns the transaction that queues a `Lock` or `Campaign` call. It puts the call's key, unless the key exists and has `value` (any value, if that is `None`). In both cases it then reads the key's metadata.
     #[must_use]
     pub fn txn(&self) -> TxnRequest {
         let (target, result, expected) = match self.value.clone() {

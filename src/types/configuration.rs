@@ -64,7 +64,7 @@ pub struct Configuration {
     pub outgoing: BTreeSet<NodeId>,
     /// The members that receive the log and do not vote. Disjoint from `voters`.
     pub learners: BTreeSet<NodeId>,
-    /// The members by id: exactly the ids of the three sets.
+    /// The name and addresses of each member. The keys are exactly the ids in `voters`, `outgoing` and `learners`.
     pub members: BTreeMap<NodeId, ClusterMember>,
     /// The ids of the most recently removed members, oldest first. In a joint configuration,
     /// `outgoing` may still contain them.

@@ -10,7 +10,7 @@ use super::{ClusterId, NodeId, PredecessorLog};
 /// An incoming peer connection from a member of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignDial {
-    /// The dialer's cluster.
+    /// The id of the cluster to which the connecting server belongs.
     pub cluster: ClusterId,
     /// The dialer's node id.
     pub from: NodeId,
@@ -25,6 +25,6 @@ pub struct ForeignDial {
 pub struct SuccessorCluster {
     /// The id of the new cluster.
     pub cluster: ClusterId,
-    /// The member and log position from which the new cluster was created.
+    /// The member of the old cluster on which `force-new-cluster` was run, and the last entry of its log that the new cluster has kept.
     pub predecessor: PredecessorLog,
 }

@@ -46,8 +46,7 @@ use super::{
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 pub use reader::{CommandIter, RawCommand, RawCommandIter, check_commands, inspect_commands};
 
-/// The last format for which an upgrade is encoded as `UPGRADE`. Upgrades to later formats use
-/// `FINALIZE`.
+/// A command that upgrades the store format has one of two kind bytes in the log: `UPGRADE` if the new format is at most this one, and `FINALIZE` otherwise. Both decode to the same command.
 const LAST_UPGRADE_FORMAT: StoreFormat = StoreFormat(3);
 
 /// The maximum length of a key, in bytes. The minimum is one byte.
@@ -111,8 +110,7 @@ pub enum Command {
     Withdraw(Box<ClaimWithdrawal>),
     /// Sets or deletes the quota of a prefix.
     Quota(PrefixQuota),
-    /// Marks the start of a batch that a follower has forwarded to the leader. It does not change
-    /// the store.
+    /// Marks the start of the commands that a follower has forwarded to the leader in one batch. It does not change the store; the follower uses it to find its own commands in a log entry, and so to answer its clients.
     Batch(BatchId),
     /// Applies the inner command if the user has permission for it. Created by
     /// [`Command::with_user`].
@@ -160,7 +158,7 @@ impl EncodedTxn<'_> {
 /// Identifies a batch of commands that a follower has forwarded to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchId {
-    /// A random number that identifies the follower's process.
+    /// A random number that identifies the process of the follower that forwarded the batch. With it, the follower tells its own batches in the log from those of other followers, or from before its restart.
     pub origin: u64,
     /// The sequence number of the batch. It increases with each batch that the process forwards.
     pub number: u64,
@@ -179,15 +177,14 @@ pub enum LeaseCommand {
     Grant {
         /// The id of the new lease.
         id: i64,
-        /// Its time to live, in seconds.
+        /// The time to live of the new lease, in seconds.
         ttl_s: u64,
     },
     /// Ends a lease, and deletes its keys.
     Revoke(i64),
     /// Restarts the time to live of up to [`MAX_RENEWALS`] leases. Unknown ids are ignored.
     Renew(Vec<i64>),
-    /// Advances the time by which leases expire: at least this many milliseconds have passed since
-    /// the previous `Tick`.
+    /// Records in the log that at least this many milliseconds have passed since the previous `Tick`. The remaining time of leases is counted down by these commands, so it is the same on every member.
     Tick(u64),
 }
 
@@ -223,7 +220,7 @@ pub enum CommandError {
     /// The kind is unknown to this version.
     #[error("unknown command kind {0}")]
     Kind(u8),
-    /// A follower has forwarded a format upgrade, which only the leader may propose.
+    /// Commands that a follower has forwarded include an upgrade of the store format (the version of the rules for applying the log). Only the leader may propose that.
     #[error("only the leader upgrades the format")]
     Upgrade,
     /// The transaction does not decode.
@@ -406,8 +403,7 @@ impl EntryBuilder {
         self.count_commands(count);
     }
 
-    /// Appends encoded commands, and attaches `user` to each. Panics on malformed input, so the
-    /// commands must have been encoded by this server.
+    /// Appends already encoded commands to the batch, and writes `user` into each header, so that this user's permissions are checked when they are applied. Panics on malformed input, so the commands must have been encoded by this server.
     pub fn push_encoded_with_user(&mut self, user: UserId, mut commands: &[u8]) {
         while !commands.is_empty() {
             let header = CommandHeader::read(commands).expect("the command is valid");
@@ -537,8 +533,7 @@ impl Entry {
     /// Returns the format to which the entry upgrades the store, if it does.
     #[must_use]
     pub fn upgrade(&self) -> Option<StoreFormat> {
-        // An upgrade is always the first command: its kind, key length 0 (u16), value length 1
-        // (u32), and the format.
+        // A command that upgrades the store format is always first in its entry, so match its bytes directly: the kind, a key length of 0 (u16), a value length of 1 (u32), and the new format. That also works if the rest of the entry is in a format unknown to this release.
         match self.record()[HEADER_BYTES..] {
             [UPGRADE | FINALIZE, 0, 0, 1, 0, 0, 0, format, ..] => {
                 (self.kind() == EntryKind::Commands).then_some(StoreFormat(format))

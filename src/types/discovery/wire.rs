@@ -50,8 +50,7 @@ struct DiscoveryWireMessage {
     cluster: u64,
     #[prost(bool, tag = "7")]
     has_leader: bool,
-    /// `reaches_all_seeds` if the sender is searching for a cluster, and `seeds_lack_data` if it is
-    /// a member.
+    /// One wire field for two flags about the sender's seeds, the servers that it is configured to contact. From a server without a cluster, it means that all seeds respond (`reaches_all_seeds`). From a member, it also means that none of them has data of the member's cluster (`seeds_lack_data`).
     #[prost(bool, tag = "10")]
     all_seeds_confirmed: bool,
     #[prost(string, tag = "12")]
@@ -92,8 +91,7 @@ struct DiscoveryWireMessage {
     seeds: Vec<String>,
     #[prost(bool, tag = "33")]
     is_non_voter: bool,
-    // Do not reuse tag 34: older releases send it, and this release still responds to their
-    // requests.
+    // Protobuf tag 34 is skipped and must not be reused: older releases send it in their discovery requests, which this release still answers and would misread.
     #[prost(fixed64, repeated, tag = "35")]
     seed_clusters: Vec<u64>,
     #[prost(message, optional, tag = "36")]
@@ -168,10 +166,7 @@ impl DiscoveryReply {
         Some(DiscoveryReply {
             joins_ballots: wire.joins_ballots,
             has_duplicate_name: wire.has_duplicate_name,
-            // `forced_log` has two uses. If it names another cluster, a forced recovery has
-            // replaced that cluster with the sender's, and it becomes `forced_from`. If it names
-            // the sender's own cluster, the sender is about to force a recovery, and `into_sender`
-            // turns it into `forcing`.
+            // The wire field `forced_log` names the log from which `force-new-cluster` starts, and has two meanings. If that log is of another cluster, the sender's cluster has replaced that one: this is `forced_from`. If it is of the sender's own cluster, the sender is only about to force a new cluster: `into_sender` decodes that as `forcing`.
             forced_from: wire.forced_log.take_if(|log| log.cluster != wire.cluster),
             reserved_id: has_reserved_id.then_some(wire.etcd_id),
             has_removed_requester: wire.has_removed_requester,
