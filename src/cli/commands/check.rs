@@ -43,9 +43,9 @@ pub(crate) struct CheckArgs {
 #[derive(Serialize)]
 struct EndpointCheck<'a> {
     endpoint: &'a str,
-    /// The duration of the write.
+    /// The latency of writing the test key through this endpoint.
     written_in_ms: f64,
-    /// The duration of the first read of the written value.
+    /// The latency of reading the test key back through the same endpoint.
     read_in_ms: f64,
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
 /// Fails if the key has a value, so that user data is not overwritten. A value left by an
 /// interrupted check is accepted.
 async fn ensure_key_unused(client: &Client, key: &str) -> Result<(), CliError> {
-    // A value from an earlier check is `VALUE_PREFIX` and an endpoint, so it ends in a port.
+    // An interrupted `mokv check` leaves a value such as "written through 127.0.0.1:8400", which is safe to overwrite. Recognize it by parsing it up to the port number.
     let port_in = |value: &[u8]| {
         let endpoint = str::from_utf8(value).ok()?.strip_prefix(VALUE_PREFIX)?.trim();
         let (_, port) = endpoint.rsplit_once(':').filter(|(host, _)| !host.contains(' '))?;

@@ -59,8 +59,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     }
 
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
-    // The server calls this to read its settings again. The log file is opened only to check that
-    // it can be written.
+    // The running server calls this closure to reload its configuration. The log is not redirected again: the log file is opened only to report an error if it cannot be written.
     let reread = move || {
         let TranslatedFlags { settings, log_output, .. } = read()?;
         log_output.as_deref().map(open_log).transpose()?;

@@ -98,9 +98,7 @@ async fn print_from_cluster(
         let versions = match step {
             Past::Events(events) => events.into_iter().filter_map(|event| event.kv).collect(),
             Past::Compacted { base } => {
-                // A compaction keeps the version that the key had at the compacted revision, but a
-                // watch does not send it. So read it separately, and start over if that revision
-                // has been compacted too.
+                // The watch has skipped ahead to `base`, the compacted revision. The store still has the version of the key that was current at `base`, but the watch does not send it, so read it with a range request. If a newer compaction has removed `base` too, restart the watch.
                 let at_compaction =
                     client.range(RangeRequest::new(history_printer.key).at_revision(base)).await;
                 if at_compaction.as_ref().is_err_and(|error| error.is_compacted()) {
@@ -174,12 +172,11 @@ struct HistoryPrinter<'a> {
     has_times: bool,
     /// The revision of the last printed version, or 0 if there is none.
     last_revision: u64,
-    /// The output includes every change after this revision, unless there is a `gap`.
+    /// The revision from which on the printed history is complete: it has every later change of the key, unless `gap` reports missing revisions. The user is told this as how far back the history reaches.
     complete_after: u64,
-    /// True once some revisions were read. Missing revisions before that only shorten the history;
-    /// later ones are a gap, which fails the command.
+    /// True once a version of the key or an entry of an archive's log was read. Revisions that are missing before then only mean that the history starts later. Revisions that are missing afterwards make the output incomplete, which fails the command.
     has_started: bool,
-    /// The description of the last gap.
+    /// A message about the last revisions that were missing or unreadable in the middle of the history. If it is set, the command fails at the end, because the output is incomplete.
     gap: Option<String>,
 }
 
@@ -197,8 +194,7 @@ impl<'a> HistoryPrinter<'a> {
         }
     }
 
-    /// Prints `pair` if it is a version of the requested key. `change` is its entry in the log of
-    /// an archive, which supplies the time.
+    /// Prints `pair` if it is a version of the requested key. If it comes from the change log of a backup archive, `change` is that log entry, and supplies the time of the change.
     fn print(
         &mut self,
         pair: &KeyValue,
@@ -235,8 +231,7 @@ impl<'a> HistoryPrinter<'a> {
         self.printer.line(format_args!("{revision}\t{kind}\t{version}\t{time}{value}"))
     }
 
-    /// Records that the source lacks the changes of `revisions`. Before the first change, that
-    /// moves the start of the history; afterwards, it is reported as a gap.
+    /// Records that the cluster or the archive lacks the changes of `revisions`. If nothing was read yet, the history merely starts later. Otherwise the output has a gap, so this warns, and the command fails at the end.
     fn report_missing(&mut self, revisions: RangeInclusive<u64>, cause: &str) {
         if revisions.is_empty() {
             return;

@@ -64,9 +64,7 @@ pub(super) async fn print(
 ) -> Result<usize, CliError> {
     let format = format.unwrap_or(OutputFormat::Plain);
     let keys_only = request.keys_only;
-    // JSON lines include each lease's remaining time, because `mokv import` reads them and would
-    // otherwise make a leased key, such as a lock, permanent. Only the leader has these times, so a
-    // stale read prints just the lease id, and an import rejects such lines.
+    // JSON output can be fed to `mokv import`, which needs each lease's remaining TTL so that a leased key, such as a lock, still expires. Only the leader knows the TTLs, and a serializable read must work without a leader. Such a read therefore prints only the lease id, and `mokv import` rejects those lines.
     let with_lease_times = format == OutputFormat::Json && !keys_only && !request.serializable;
 
     let mut printer = OutputPrinter::stdout();

@@ -122,10 +122,9 @@ fn print(response: TxnResponse, format: OutputFormat) -> Result<(), CliError> {
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
-    // A comment between two empty lines forms a part of its own. That is probably an accident, and
-    // would shift the later operations to the wrong part. `comment` is the line number of the first
-    // comment while the current part has nothing else. `lone_comment` is the line number of a
-    // comment in an earlier part that had nothing else.
+    // Empty lines divide the input into three parts: compares, success operations and failure operations. A `#` comment alone between two empty lines takes up a part, and would silently move the success operations into the failure branch, so it is rejected if an operation follows.
+    //
+    // `comment` is the line number of the first comment while the current part has nothing else. `lone_comment` is that of a comment that was alone in an earlier part.
     let mut comment = None;
     let mut lone_comment = None;
     let mut is_empty = true;
@@ -285,8 +284,7 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
             "--" if takes_flags => takes_flags = false,
             _ if takes_flags && is_flag(word) => flags.push(word),
             _ if word.starts_with('#') && words.len() >= required => break,
-            // This word would be the end of a range. Reject it if it looks like an unknown flag,
-            // even one with a typographic dash.
+            // In `get KEY END` and `del KEY END`, this word is END. Reject it if it starts with a dash, even a typographic one, because a mistyped flag such as `--prefx` would otherwise be taken as the end of a key range.
             _ if takes_flags && words.len() == 2 && required == 2 => {
                 if let Some(mark) = typography::leading_dash(word) {
                     return Err(typography::error_message(word, mark));

@@ -50,7 +50,7 @@ impl PermissionRange {
             RangeExtent::SingleKey if key.is_empty() => {
                 return Err("the key is empty; give a key, or a prefix".to_owned());
             }
-            // An empty `key` stands for the lowest possible key, "\0".
+            // Reject a range that contains no key. Keys cannot be empty, so a range with an empty start really begins at "\0", the lowest valid key.
             RangeExtent::Before(end) if end <= key.max("\0") => {
                 return Err(format!(
                     "the range is empty; give an end that sorts after {}",

@@ -75,9 +75,7 @@ impl ImportedLeases {
         };
         self.calls.call_each(BTreeMap::from_iter(granted), check).await?;
 
-        // Look at all entries again, and not only at the leases that were just queried. A
-        // concurrent batch may have marked a lease as ended before this call, and that lease was
-        // then not queried.
+        // Test all entries, and not only the leases that were queried above. Another batch of the import, running concurrently, may already have marked a lease as ended, so it was not queried. The caller must still learn of it, to retry its write without that lease's keys.
         Ok(entries.any(|entry| self.lease_for(entry).is_none()))
     }
 }

@@ -175,7 +175,7 @@ async fn download(client: &Client) -> Result<File, CliError> {
     Ok(out.file)
 }
 
-/// Checks the cluster, asks for confirmation on a terminal, and stops all writes to etcd.
+/// Stops all writes to etcd by raising an alarm, so that mökv can start on its data directories. First checks that the cluster can be migrated and, on a terminal, asks for confirmation.
 async fn freeze(
     cluster: &mut EtcdCluster,
     args: &ClientArgs,
@@ -208,8 +208,7 @@ async fn thaw(cluster: &mut EtcdCluster, args: &ClientArgs) -> Result<MigrationR
     })
 }
 
-/// Raises or disarms the freeze alarm. Waits until a majority of the members has written the change
-/// to its database file, and returns the revision.
+/// Raises or disarms the `CORRUPT` alarm with which the migration makes etcd reject all writes, and returns etcd's revision. Waits until a majority of the members has committed the change to its database file, because mökv imports that file only if it contains the alarm.
 async fn set_frozen(
     cluster: &mut EtcdCluster,
     args: &ClientArgs,
@@ -239,8 +238,7 @@ async fn set_frozen(
         changed => changed?,
     };
 
-    // Make each member write the alarm to its database file. The caller has already warned about
-    // the members that were failing before, so warn only about new ones.
+    // Make each etcd member commit the changed alarm to its database file, which mökv will import. Warn about the members that fail at this, but not about those that were already unavailable: the caller has reported them.
     let earlier_problems =
         Vec::from_iter(cluster.members.iter().filter_map(EtcdClusterMember::problem));
     let revision = cluster.flush().await;

@@ -25,6 +25,7 @@ const MAX_BACKLOG_BYTES: usize = 8 << 20;
 /// The changes that were read from the source and not yet written to the target, in revision order.
 pub(super) struct MirrorBacklog {
     queue: VecDeque<QueuedChange>,
+    /// The estimated size of all changes in `queue`. At `MAX_BACKLOG_BYTES`, the mirror stops reading from the source cluster.
     bytes: usize,
     /// The maximum number of changes in a transaction. It shrinks if the target has lower limits
     /// than the defaults.
@@ -38,11 +39,11 @@ pub(super) struct MirrorBacklog {
 struct QueuedChange {
     change: MirroredChange,
     revision: u64,
+    /// When the mirror received this change from the source cluster, for computing the lag that it reports.
     arrived_ms: u64,
 }
 
-/// Estimates the size of a change in a request. The key counts twice, because it is in both the
-/// compare and the write.
+/// Estimates the bytes that `change` adds to a transaction. Its key counts twice: once for the put or delete, and once for the compare that keeps it from overwriting another client's write.
 fn estimated_bytes(change: &MirroredChange) -> usize {
     change.bytes() + change.key.len() + OVERHEAD_BYTES
 }
@@ -87,12 +88,11 @@ impl MirrorBacklog {
         self.bytes >= MAX_BACKLOG_BYTES
     }
 
-    /// Returns the changes for the next transaction, and the number of queued changes that they
-    /// cover. Removes nothing; call [`MirrorBacklog::pop`] once the transaction has succeeded.
+    /// Returns the oldest queued changes that fit into one transaction to the target cluster, reduced to the last change of each key. Also returns the number of queue entries that they stand for. Pass that to [`MirrorBacklog::pop`] once the transaction has succeeded; until then the entries stay queued for a retry.
     pub(super) fn next_txn(&self) -> Option<(Vec<MirroredChange>, usize)> {
         let first = self.queue.front()?;
 
-        // The first revision may exceed `max_keys`, unless the target has already rejected it.
+        // Try to write all changes of the oldest queued revision in one transaction, even if they exceed `max_keys`, so that they stay atomic. Make no such exception if the target cluster has already rejected that revision as too large.
         let stays_whole = |queued: &&QueuedChange| {
             queued.revision == first.revision && queued.revision != self.oversized_revision
         };
@@ -132,8 +132,7 @@ impl MirrorBacklog {
             self.queue.drain(..count).map(|queued| estimated_bytes(&queued.change)).sum::<usize>();
     }
 
-    /// Halves the transaction size after the target rejected the first `count` changes as too
-    /// large. If they all belong to one revision, allows that revision to be split.
+    /// Halves the number of changes per transaction, after the target cluster rejected a transaction of the first `count` queued changes as too large. If those all come from one source revision, that revision cannot be written atomically, so it may be split from now on.
     pub(super) fn shrink(&mut self, count: usize) {
         self.max_keys = (count / 2).max(1);
         if self.queue[count - 1].revision == self.queue[0].revision {

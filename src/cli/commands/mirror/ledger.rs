@@ -67,9 +67,7 @@ pub(super) struct GuardedWrite<'a> {
     /// The `mod_revision` that the key must still have in the target, or 0 if the key must not
     /// exist.
     pub(super) expected_revision: u64,
-    /// The value of [`MirrorLedger::expiry_count`] when the write was planned. If that counter is
-    /// higher later, a lease was found expired in the meantime, and its expiry may have removed the
-    /// key again.
+    /// The number of lease expiries that the mirror had detected ([`MirrorLedger::expiry_count`]) when it prepared this write. If the key's lease is found expired after that, the expiry may have deleted the key after the write, so the write's success does not prove that the key exists.
     expiry_count_at_send: u32,
 }
 
@@ -80,8 +78,7 @@ pub(super) enum MirrorConflict {
     /// A put was skipped, so the target differs from the source. The mirror will exit with a
     /// failure.
     PutSkipped(Bytes),
-    /// A delete was skipped. This is not a failure: it is expected when the program that writes the
-    /// key has moved to the target, and its old copy in the source goes away.
+    /// A delete from the source cluster was not applied, because another client has changed the key in the target cluster. This is no failure: it is expected when an application has moved to the target, and its old key in the source is deleted or expires.
     DeleteSkipped(Bytes),
 }
 
@@ -89,17 +86,14 @@ pub(super) enum MirrorConflict {
 #[derive(Clone, Copy, Default)]
 struct LedgerEntry {
     owner: KeyOwner,
-    /// The digest of the source's last put of this key, whether that put was written or skipped.
+    /// The value hash and lease id of the key's last put in the source cluster, even if that put was skipped because of a conflict. When the mirror reads all keys again, it compares this to leave out the unchanged ones.
     digest: ValueDigest,
     /// The lease of a put that was sent and not yet confirmed, or 0. The put may have been applied,
     /// so this lease must be renewed too.
     in_flight_lease: i64,
-    /// The value of [`MirrorLedger::expiry_count`] when the key's lease was last found expired in
-    /// the target, or 0 if it was not. If it is not 0, the key may be gone and must be written
-    /// again.
+    /// Not 0 if the key's lease has expired in the target cluster, so that the key may be gone and must be written again. The value is [`MirrorLedger::expiry_count`] at the time of detection, which shows whether a write in flight was sent before or after it.
     expiry_number: u32,
-    /// The value of [`MirrorLedger::listing_count`] when the key was last seen in the source, or 0
-    /// if it was found only in the target.
+    /// The number ([`MirrorLedger::listing_count`]) of the latest full read of the source cluster at the time that this key was last seen there, or 0 if it was found only in the target cluster. If a full read ends without updating this, the source no longer has the key, and the mirror deletes it.
     last_listing_number: u32,
 }
 
@@ -113,8 +107,7 @@ enum KeyOwner {
     Mirror(u64),
     /// Another client wrote or deleted the key, so the mirror must not touch it.
     OtherClient {
-        /// True once a skipped put was added to the conflicts, so that the key is reported only
-        /// once.
+        /// True once a warning was queued that the mirror skips the source cluster's puts of this key. Later puts are skipped silently, so that the operator is told only once.
         is_conflict_reported: bool,
     },
 }
@@ -125,14 +118,13 @@ enum KeyOwner {
 pub(super) struct MirrorLedger {
     entries: BTreeMap<Bytes, LedgerEntry>,
     pub(super) leases: LeaseRenewalSchedule,
-    /// The conflicts that have not yet been reported to the operator.
+    /// The puts and deletes that were skipped because another client has changed the key in the target cluster. They wait here until they are printed for the operator.
     pub(super) conflicts: Vec<MirrorConflict>,
-    /// The number of entries whose key may have been removed by a lease expiry.
+    /// The number of keys whose lease has expired in the target cluster, and that were not written again since. If it is above 0, the mirror reads the source cluster again to restore them.
     expired_key_count: usize,
-    /// How many times the mirror has discovered expired leases in the target. This is also the
-    /// number of the latest discovery.
+    /// How many times lease renewals have found expired leases in the target cluster. It serves as a logical clock that tells whether a write was sent before or after an expiry was detected, and so whether that write has restored the key.
     expiry_count: u32,
-    /// How many listings of the source have begun. This is also the number of the current listing.
+    /// How many times the mirror has begun to read all keys of the source cluster. Each key that is seen is stamped with this number, so after a complete read, an older stamp identifies a key that the source no longer has.
     listing_count: u32,
 }
 
@@ -171,7 +163,7 @@ impl LedgerEntry {
 }
 
 impl MirrorLedger {
-    /// Records a key that the target already has at the start as if the mirror had written it.
+    /// Records a key that already exists in the target cluster at startup as if the mirror had written it, so that the mirror may update or delete it, and renews its lease. The mirror stores nothing on disk, so this is how it takes over its copies after a restart.
     pub(super) fn adopt(&mut self, key: &Bytes, TargetVersion { revision, digest }: TargetVersion) {
         self.set(
             key,
@@ -184,9 +176,7 @@ impl MirrorLedger {
         self.leases.adopt(digest.lease);
     }
 
-    /// Records that other clients own the key of `put`, so that the mirror never overwrites it.
-    /// This is used for a key that differs at the start, unless the operator chose to overwrite
-    /// such keys.
+    /// Marks the key of `put` as written by another client in the target cluster, so that the mirror never overwrites it. This applies to a key whose value or lease differs between the two clusters at startup, unless the operator passed `--differing overwrite`.
     pub(super) fn leave_to_other_clients(&mut self, put: &MirroredChange) {
         let owner = KeyOwner::OtherClient { is_conflict_reported: false };
         let digest = put.digest().unwrap_or_default();
@@ -213,29 +203,25 @@ impl MirrorLedger {
         self.entries.len()
     }
 
-    /// Returns the keys that were seen in the source. This excludes the keys that were found only
-    /// in the target at the start.
+    /// Returns the mirrored keys, without those that were only ever found in the target cluster. The mirror checks that the source cluster still has enough of them, to detect that it has lost its data.
     pub(super) fn copied_keys(&self) -> Vec<Bytes> {
         let copied = self.entries.iter().filter(|(_, entry)| entry.last_listing_number != 0);
         copied.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Starts a new listing of the source. Call [`MirrorLedger::mark_listed`] for each listed key,
-    /// and then [`MirrorLedger::unlisted_keys`] for the keys to delete.
+    /// Prepares for reading all keys of the source cluster, which also reveals the keys that were deleted there. Call [`MirrorLedger::mark_listed`] for each key that is read. Afterwards, [`MirrorLedger::unlisted_keys`] returns the keys to delete in the target cluster.
     pub(super) fn begin_listing(&mut self) {
         self.listing_count += 1;
     }
 
-    /// Records that the current listing of the source contains `key`. Does nothing if the key has
-    /// no entry yet; [`MirrorLedger::begin_write`] marks it when it creates one.
+    /// Records that the running read of all keys of the source cluster has returned `key`, so that the key is not deleted in the target cluster afterwards. Does nothing for a key that is not tracked yet: [`MirrorLedger::begin_write`] records the same when the key is first written.
     pub(super) fn mark_listed(&mut self, key: &Bytes) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.last_listing_number = self.listing_count;
         }
     }
 
-    /// Returns whether a listed `put` must be written: its key is new or missing, may have expired
-    /// in the target, or had another value or lease in the source's last put.
+    /// Returns whether `put`, a key from a full read of the source cluster, must be written to the target cluster. It must if the target lacks the key, if the key's lease has expired there, or if its value or lease has changed since the mirror last saw it.
     pub(super) fn needs_write(&self, put: &MirroredChange) -> bool {
         let Some(entry) = self.entries.get(&put.key) else { return true };
         entry.owner == KeyOwner::Nobody
@@ -243,8 +229,7 @@ impl MirrorLedger {
             || Some(entry.digest) != put.digest()
     }
 
-    /// Returns the keys that the current listing did not contain. Once the listing is complete,
-    /// these are the keys that the source does not have.
+    /// Returns the tracked keys that the latest full read of the source cluster has not returned. Call it once that read is complete: these are then the keys that the source lacks, whose copies the mirror deletes.
     pub(super) fn unlisted_keys(&self) -> Vec<Bytes> {
         let unlisted_keys = self
             .entries
@@ -253,10 +238,9 @@ impl MirrorLedger {
         unlisted_keys.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Returns the guarded write for `change`, and records it as in flight.
+    /// Prepares to write `change` to the target cluster. Returns it with the `mod_revision` that the transaction must compare, so that it cannot overwrite another client's write. Also records its lease, so that the lease is renewed while the write is in flight.
     ///
-    /// Returns `None` if nothing must be sent: the change deletes a key that is already missing, or
-    /// another client owns the key. The latter is recorded as a conflict.
+    /// Returns `None` if nothing must be sent: `change` deletes a key that is already missing, or another client has changed the key. The latter is added to `conflicts`, to be reported.
     pub(super) fn begin_write<'a>(
         &mut self,
         change: &'a MirroredChange,
@@ -293,15 +277,12 @@ impl MirrorLedger {
         Some(GuardedWrite { change, expected_revision, expiry_count_at_send: self.expiry_count })
     }
 
-    /// Records that `write` was applied in the target at `revision`. After a delete, the key's
-    /// entry is removed.
+    /// Records that `write` was applied in the target cluster at `revision`. The next write of the key compares that revision, to detect changes by other clients. After a delete, the key is no longer tracked.
     pub(super) fn record_applied(&mut self, write: &GuardedWrite<'_>, revision: u64) {
         let key = &write.change.key;
         let entry = write.change.digest().map(|digest| {
             let old = self.entries[key];
-            // If the key had expired before this write was sent, the write has restored it, so
-            // clear the mark. Keep the mark of an expiry that was discovered while the write was in
-            // flight, because that expiry may have removed the key again.
+            // A non-zero `expiry_number` means that the key's lease has expired in the target cluster, and that the key must be written again. If the expiry was detected before this write was sent, this write has restored the key, so reset the number. If it was detected later, keep the number: the expiry may have deleted what this write stored.
             let expiry_number =
                 if old.expiry_number > write.expiry_count_at_send { old.expiry_number } else { 0 };
             LedgerEntry {
@@ -315,16 +296,14 @@ impl MirrorLedger {
         self.set(key, entry);
     }
 
-    /// Returns the leases whose expiry in the target would explain why `key` is missing there.
+    /// Returns the leases with which the mirror has written `key`, or is writing it. If the key is missing in the target cluster, the caller tests these to tell a lease expiry from a delete by another client.
     pub(super) fn leases_of(&self, key: &Bytes) -> impl Iterator<Item = i64> {
         self.entries[key].leases()
     }
 
-    /// Updates the entry of a key whose compare has failed. `current` is the version that the
-    /// target has now, if any.
+    /// Handles a `write` that failed because its key no longer had the expected `mod_revision` in the target cluster. Decides from `current`, the key's version there, whether the mirror still owns the key or another client has changed it.
     ///
-    /// Returns `None` if the target already has the result of `write`, because an earlier attempt
-    /// was applied. Otherwise returns the change, which the caller must plan again.
+    /// Returns `None` if the target already has the result of `write`, as when an earlier attempt was applied but its response was lost. Otherwise returns the change, which the caller must pass to `begin_write` again, to be retried or skipped.
     pub(super) fn reconcile<'a>(
         &mut self,
         write: &GuardedWrite<'a>,
@@ -337,13 +316,13 @@ impl MirrorLedger {
 
         let entry = self.entries[&write.change.key];
         let entry = match current {
-            // The target still has the mirror's last value, at another revision.
+            // The key's revision in the target cluster has changed, but it still has the value and lease that the mirror last copied. No other client's data would be lost, so retry with a compare of the new revision.
             Some(current) if entry.owner != KeyOwner::Nobody && current.digest == entry.digest => {
                 LedgerEntry { owner: KeyOwner::Mirror(current.revision), ..entry }
             }
-            // The key has expired with its lease, so the mirror may create it again.
+            // The key is missing in the target cluster because its lease expired, and not because another client deleted it. So the mirror may create it again.
             None if entry.expiry_number != 0 => LedgerEntry { owner: KeyOwner::Nobody, ..entry },
-            // Another client has written or deleted the key.
+            // Another client has written or deleted the key in the target cluster. Stop mirroring this key, so that its change is not overwritten.
             _ => LedgerEntry {
                 owner: KeyOwner::OtherClient { is_conflict_reported: false },
                 in_flight_lease: 0,
@@ -355,8 +334,7 @@ impl MirrorLedger {
         Some(write.change)
     }
 
-    /// Records that the leases `ids` have expired in the target, which deleted their keys. Marks
-    /// the entries of those keys, so that the next listing writes them again.
+    /// Records that the leases `ids` have expired in the target cluster, which deleted their keys there. Marks those keys, so that the mirror reads them from the source cluster and writes them again.
     pub(super) fn record_expired_leases(&mut self, ids: &BTreeSet<i64>) {
         if ids.is_empty() {
             return;

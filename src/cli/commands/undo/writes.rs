@@ -32,8 +32,7 @@ use crate::cli::leases::seconds_left;
 use crate::cli::output::key_progress_bar;
 use crate::server::MAX_TXN_BYTES;
 
-/// The maximum number of attempts at a single transaction. An attempt fails if another client
-/// writes to the guarded range meanwhile.
+/// How often `mokv undo` tries to revert all keys in one atomic transaction, before it falls back to several. An attempt fails if another client concurrently writes any key between the first and the last key to revert.
 const MAX_ATTEMPTS: usize = 5;
 
 /// The writes that the undo has made so far. It is also reported after a failure.
@@ -54,8 +53,7 @@ impl UndoProgress {
     }
 }
 
-/// A step of the plan, and whether a batch has already written or skipped it. A second pass after a
-/// quota error leaves out the finished steps.
+/// The write that reverts one key, and whether a batch has already applied or skipped it. If a storage quota rejects a batch, the undo retries in another order, and `is_done` keeps it from repeating finished writes.
 struct PendingUndoStep<'a> {
     step: &'a mut UndoStep,
     is_done: bool,
@@ -71,8 +69,7 @@ impl BatchedWrite for &mut PendingUndoStep<'_> {
     }
 }
 
-/// Makes the writes of `steps`, which must be sorted by key. If a step's key has changed or its
-/// lease has ended since the plan, its action is changed to a skip.
+/// Executes the puts and deletes in `steps`, which must be sorted by key, in one transaction if possible and otherwise in batches. If another client has changed a key since the undo read it, or its lease has ended, the key is not written, and its `action` is set to a skip for the caller to report.
 pub(super) async fn write(
     client: &Client,
     steps: &mut [UndoStep],
@@ -113,14 +110,12 @@ pub(super) async fn write(
         }
     }
 
-    // A quota is full, so write the steps that use no extra space before those that do.
+    // The storage quota of a key prefix has rejected a write. Make the deletes and the puts that do not enlarge a value first, because they may free the space that the other puts need.
     write_matching(|step| !step.grows).await?;
     write_matching(|step| step.grows).await
 }
 
-/// Tries to make all writes in one transaction, and returns its revision. Returns `None` if nothing
-/// was written and the caller should use batches: the writes are too large, their range is too
-/// large or changes too often, or a lease has ended.
+/// Tries to revert all keys atomically, in one transaction, and returns its revision. Returns `None` if nothing was written and the caller must use several transactions. That happens if the request is too large, if a needed lease has ended, or if the key range that it must compare has too many keys or keeps being written.
 async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option<u64>, Error> {
     if steps.len() > MAX_GUARDED_KEYS
         || steps.iter().map(UndoStep::bytes).sum::<usize>() > MAX_TXN_BYTES
@@ -128,7 +123,7 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
         return Ok(None);
     }
 
-    // First try a flat transaction with a compare for each key.
+    // First try the simplest form: a transaction without nesting that compares the `mod_revision` of every key that it writes.
     let (guards, writes) = guards_and_writes(steps);
     if let Some(response) =
         send(client, flat_txn(&guards, &writes)).await?.filter(|sent| sent.succeeded)
@@ -136,13 +131,12 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
         return Ok(Some(response.revision()));
     }
 
-    // Otherwise guard the whole range with one compare, which leaves space for more writes.
+    // That transaction was rejected, or a key has changed. Group the writes into nested transactions, which fit more of them but leave no room for a compare per key. Detect concurrent puts with one compare over the range from the first to the last key instead.
     let first = &steps[0].key;
     let last = &steps[steps.len() - 1].key;
     let range = Keys::between(first, [&last[..], &[0]].concat());
     for _ in 0..MAX_ATTEMPTS {
-        // The steps may have been planned long ago, because the confirmation prompt came in
-        // between. Read the keys again, to get a recent revision for the range compare.
+        // The range compare fails if any key in the range was written after `revision`. Read the keys again to get a recent one: the first read may be old, because the user was asked for confirmation in between.
         let Some(revision) = skip_changed(client, range.clone(), steps).await? else { break };
 
         let (mut guards, writes) = guards_and_writes(steps);
@@ -156,9 +150,7 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
     Ok(None)
 }
 
-/// Returns the compares and the operations of the steps that write. A large transaction keeps only
-/// its first compares, so those of existing keys come first. They matter most, because the compare
-/// of the whole range detects a put but not a delete.
+/// Returns a `mod_revision` compare and a put or delete for each key that is not skipped. The compares of existing keys come first, because a very large transaction includes only the first compares and relies on one range compare for the rest. That range compare detects a concurrent put, but not the delete of an existing key.
 fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     let mut steps = Vec::from_iter(steps.iter().filter(|step| step.action.is_write()));
     let writes = steps.iter().copied().map(operation).collect();
@@ -166,8 +158,7 @@ fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     (steps.into_iter().map(guard).collect(), writes)
 }
 
-/// Sends a transaction. Returns `None` if it was rejected for exceeding a limit or for a missing
-/// lease, both of which batches can handle.
+/// Sends a transaction that reverts all keys at once. Returns `None` if the server rejects it as too large or because a lease no longer exists. The caller then falls back to smaller transactions, which handle both cases.
 async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse>, Error> {
     match send_large_txn(client, request).await {
         Err(error) if exceeds_limits(&error) || error.is_not_found() => Ok(None),
@@ -175,9 +166,7 @@ async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse
     }
 }
 
-/// Reads the current revisions of the keys in `range`, and turns each step whose key has changed
-/// into a skip. Returns the revision of that read, or `None` if the range is too large to compare
-/// or was compacted during the read.
+/// Reads the keys in `range` again, and marks as skipped each entry of `steps` whose key another client has changed since the undo first read it. Returns the revision of this read. Returns `None` if the range has more keys than one compare may cover, or if a compaction interrupts the read.
 async fn skip_changed(
     client: &Client,
     range: Keys,
@@ -205,8 +194,7 @@ async fn skip_changed(
     Ok(Some(pages.revision()))
 }
 
-/// Writes a batch in one transaction, in which each step has its own compare. A step whose key has
-/// changed or whose lease has ended becomes a skip.
+/// Reverts the keys of `batch` in one transaction. Each write is a nested transaction with its own `mod_revision` compare, so a key that another client has changed is marked as skipped without failing the others. A key whose lease has ended is skipped too, unless `policy` allows writing it without the lease.
 async fn write_batch(
     client: &Client,
     calls: &CallLimiter,
@@ -224,8 +212,7 @@ async fn write_batch(
             response => break response?,
         }
 
-        // A missing lease fails the whole transaction. Find the ended leases, update their steps,
-        // and retry.
+        // A put with a lease that no longer exists fails the whole transaction. Find those leases, and retry with their keys skipped or, with `--drop-ended-leases`, written without a lease.
         let ended_leases = find_ended_leases(
             client,
             calls,

@@ -15,11 +15,10 @@ use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};
 
 use crate::cli::exit::{CliError, CliExitCode, note, warning};
 
-/// An event to report.
+/// A put or a delete that `mokv watch` prints, or runs the user's command for.
 pub(super) struct ReportedEvent {
     pub(super) event: Event,
-    /// For an event from the initial list, the number of its values that are left to report,
-    /// including this one. 0 for any later change.
+    /// With `--initial`, the watch first reports the existing values. For those, this counts down to 1, so that the user's command can tell when it has seen them all. It is 0 for any later change.
     pub(super) initial_remaining: usize,
 }
 
@@ -27,7 +26,7 @@ pub(super) struct ReportedEvent {
 pub(super) struct ReportedEventStream {
     source: WatchEventSource,
     queue: std::vec::IntoIter<Event>,
-    /// True while the queue holds the initial list of current values.
+    /// True while `queue` holds the existing values that `--initial` reports first, rather than later changes. Only those events get a non-zero `initial_remaining`.
     is_initial: bool,
 }
 

@@ -202,13 +202,12 @@ impl<'a> ImportReader<'a> {
                 return Ok(None);
             }
 
-            // The brace is alone on its line, so this is no line of an export. Report the error at
-            // the brace.
+            // Skipping the white space after `{` crossed a newline, so this is a pretty-printed object, but the format of `mokv export` needs each object on one line. Reset the line number so that the error points at the `{`.
             if self.input.line != line_number {
                 self.input.line = line_number;
                 return Err(unfinished_object_message());
             }
-            // Put back what was consumed while looking for a field of etcdctl.
+            // The object is not a response of etcdctl, so parse it as a line of `mokv export`. Begin that line with the `{` and the part of the field name that the test above has consumed.
             line = format!("{{{name}").into_bytes();
         }
 

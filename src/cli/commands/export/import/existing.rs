@@ -52,11 +52,9 @@ pub(super) async fn find(
     Ok(Some(existing.collect()))
 }
 
-/// Has the servers compare existing keys with their imported values, one batch at a time.
+/// Finds the keys that already have the value to import, so that the import need not write them. It sends the new values in transaction compares instead of downloading the old ones.
 ///
-/// A separate result for each key requires inner transactions, but etcd writes those to its Raft
-/// log even if they only read. So a flat transaction first tests the usual case, in which all
-/// compares hold.
+/// A separate result for each key requires one nested transaction per key, and etcd writes nested transactions to its Raft log even if they only read. So a transaction without nesting first tests the usual case, in which all values are equal.
 #[derive(Default)]
 pub(super) struct ValueComparer {
     /// True if the last batch had a changed value. The next batch then skips the single transaction

@@ -99,8 +99,7 @@ struct ImportCounts {
     entries: u64,
     /// The entries that were skipped because their key exists and they may not overwrite it.
     skipped: u64,
-    /// The entries with a lease that were skipped because the user lacks the permission to check
-    /// whether their key exists.
+    /// The entries with a lease that were skipped because the user may not read their keys. Such an entry must not overwrite an existing key, which may be a lock with a new holder, and testing for that needs read permission.
     unreadable: u64,
     /// The entries that were skipped because their lease has ended.
     expired: u64,
@@ -240,8 +239,7 @@ fn check_stdin() -> Result<(), CliError> {
 }
 
 impl KeyImporter<'_> {
-    /// Imports `entries` with one write transaction, and adds them to the totals if that succeeds.
-    /// Leaves out the keys that already have their value, or that must not be overwritten.
+    /// Imports `entries` with one write transaction, and adds the numbers of written and skipped keys to `self.done` if that succeeds. Skips an existing key if it already has the imported value, if `--if-absent` was given, or if the entry has a lease.
     async fn import_batch(
         &self,
         client: &Client,
@@ -425,8 +423,7 @@ async fn check_size(client: &Client, entry: ImportEntry, if_absent: bool) -> Res
     }
     let failure = vec![put_op(&entry, 0, if_absent)];
     let result = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
-    // The put of an entry with a lease includes a compare, which needs the permission to read the
-    // key. Without it, the import later skips the entry, so its size does not matter.
+    // An entry with a lease is written only if its key is absent, and that compare needs read permission. If the user lacks it, the import will skip the entry anyway, so this size check need not fail.
     if entry.expiry.is_some() && result.as_ref().is_err_and(Error::is_permission_denied) {
         return Ok(());
     }
