@@ -48,8 +48,9 @@ pub(crate) struct RestorePointArgs {
 }
 
 impl BackupInputArgs {
-    /// Verifies the backup file, or assembles a backup from an archive at the restore point `at`.
-    /// Also returns the temporary copy, if there is one, which must outlive the backup.
+    /// Verifies the backup file, or assembles a backup from an archive at the revision or time that `at` selects.
+    ///
+    /// A stream or a gzipped file is read through a temporary file, which is returned too. Dropping that deletes the file, so the caller must keep it while it uses the backup.
     pub(super) fn read(
         &self,
         at: &RestorePointArgs,
@@ -66,8 +67,7 @@ impl BackupInputArgs {
         Ok((listing.backup(&listing.locate_exactly(at.moment)?)?, None))
     }
 
-    /// Plans a restore of `backup` for `target`, and prints the plan's warnings. Fails if that
-    /// restore is not possible.
+    /// Checks, before anything is written, that the data of `backup` fits its destination `target`: a member with its memory limit, or a converted file. Prints the warnings about that restore, and fails if it is not possible.
     pub(super) fn check_plan(
         &self,
         backup: &mut VerifiedBackup,

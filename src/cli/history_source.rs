@@ -148,18 +148,16 @@ impl OpenedBackup {
     }
 }
 
-/// One item that [`for_each_archived`] reports while it reads the revisions of an archive's
-/// timeline.
+/// A change, or a gap in the changes, that [`for_each_archived`] reports while it reads a range of revisions from a continuous backup archive. The archive has full backups, and a log of the changes between them.
 pub(super) enum ArchiveHistoryItem<'a> {
-    /// The changes of one revision, from the log.
+    /// All puts and deletes of one revision, read from the archive's change log.
     Logged(&'a ArchivedRevision),
     /// A version that is missing from the archive's log, and was read from a full backup in the
     /// archive.
     InBase(KeyValue),
-    /// Revisions whose changes may be incomplete. Those of their versions that survived a
-    /// compaction may still follow as `InBase` items.
+    /// Revisions that the archive's change log lacks, and that no readable full backup has completely. If a backup has compacted them, the key versions that survived that compaction still follow as `InBase` items.
     Missing(RangeInclusive<u64>),
-    /// A base backup that cannot be read. A `Missing` item for its revisions follows.
+    /// The full backup that should fill a gap in the archive's change log cannot be read. A `Missing` item for that gap follows.
     Unreadable(CliError),
 }
 
@@ -193,8 +191,7 @@ pub(super) fn for_each_archived(
     fill_gap_from_base(listing, catalog, next..=last, &mut visit)
 }
 
-/// Reports the versions in `gap`, which the log lacks, from the first base backup at or after its
-/// end. Reports as missing the revisions that no readable base backup covers.
+/// Passes to `visit` the key versions of the revisions in `gap`, which the archive's change log lacks. They are read from the MVCC history of the first full backup at or after the end of the gap. Revisions that this backup has compacted are reported as missing, as is the whole gap if there is no such backup or it is unreadable.
 fn fill_gap_from_base(
     listing: &ArchiveListing<'_>,
     catalog: &TimelineCatalog,

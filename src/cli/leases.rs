@@ -23,11 +23,10 @@ pub(super) struct LeaseExpiry {
 /// until their attempts time out.
 const MAX_PREFETCH_PAGE_TIME: Duration = Duration::from_millis(150);
 
-/// Looks up and caches the remaining time of each lease, at the point where an export first sees
-/// it.
+/// The remaining TTLs of the leases that an export encounters. Each lease is looked up once, with the first page of keys that uses it, so all its keys are exported with the same TTL.
 #[derive(Default)]
 pub(super) struct LeaseTtlCache {
-    /// The remaining seconds, by lease id.
+    /// The seconds that each lease had left when it was looked up, by lease id. 0 means that it had ended.
     seconds: BTreeMap<i64, u64>,
     /// The next page, if it was fetched during the lease lookups for the previous one.
     prefetched: Option<TimedPage>,
@@ -43,8 +42,7 @@ async fn read_timed(pages: &mut Pages) -> TimedPage {
 }
 
 impl LeaseTtlCache {
-    /// Returns the next page of keys, after looking up the remaining time of their leases. On a
-    /// fast link, it prefetches the following page during those lookups.
+    /// Returns the next page of an export's range scan, after caching the remaining TTL of each lease that its keys use. If this page was read quickly, the following page is fetched during those lookups, to save a round trip.
     pub(super) async fn next_page(
         &mut self,
         client: &Client,
@@ -95,7 +93,7 @@ pub(super) fn lease_error(id: i64) -> impl Fn(Error) -> CliError {
     move |error| if error == Error::NotFound { CliError::NoLease(id) } else { error.into() }
 }
 
-/// Formats a lease id as 16 hexadecimal digits.
+/// Formats a lease id as 16 hexadecimal digits, the form in which commands print and accept it.
 pub(super) fn hex_id(id: i64) -> String {
     format!("{id:016x}")
 }

@@ -33,12 +33,9 @@ const MAX_BATCHES: usize = 16;
 /// on the slowest link, and the maximum on the fastest.
 const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 512 << 10;
-/// The round-trip time below which a server counts as nearby. For each whole multiple of it,
-/// another [`MAX_BATCHES`] and [`MAX_WINDOW_BYTES`] may be in flight. The extra batches are in
-/// transit, so they do not lengthen the queue at the server.
+/// The round-trip time below which a server counts as nearby. A longer round trip needs more data in flight to keep the link busy. So each whole multiple of this time allows another [`MAX_BATCHES`] write batches and another [`MAX_WINDOW_BYTES`]. The extra batches are in transit, so they do not lengthen the queue at the server.
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(100);
-/// The largest factor by which a long round trip multiplies the maximum batches and bytes. It keeps
-/// the batches below the roughly 100 streams that proxies allow.
+/// The limits on the write batches and bytes in flight grow with the round-trip time to the server, by at most this factor. Each batch in flight takes an HTTP/2 stream, and this cap keeps their number below the roughly 100 streams that proxies allow.
 const MAX_DISTANCE_FACTOR: usize = 5;
 /// The bounds of the adaptive limit on small calls in flight. Proxies allow about 100 streams per
 /// connection, and a member allows 1,024.
@@ -51,7 +48,7 @@ pub(in crate::cli) trait BatchedWrite {
     fn bytes(&self) -> usize;
 }
 
-/// The reason why a batch was not written.
+/// The reason why a batch of puts and deletes failed, which decides whether it is split and retried.
 pub(in crate::cli) enum BatchError {
     /// The batch exceeds the servers' limits, which may be lower than the defaults. Smaller batches
     /// may succeed.
@@ -180,7 +177,7 @@ pub(in crate::cli) struct BatchStopwatch {
 }
 
 impl BatchStopwatch {
-    /// Ends the measurement of one request, and starts that of the next.
+    /// Records that one request of the batch has completed, and starts timing the next. Call it after each request, because the longest one shows how close the batch came to the per-request timeout.
     pub(in crate::cli) fn lap(&mut self) {
         self.longest_lap = self.longest_lap.max(self.lap_began.elapsed());
         self.lap_began = Instant::now();
@@ -191,11 +188,13 @@ impl BatchStopwatch {
 struct BatchWindow {
     /// The limit on the bytes in flight.
     limit: AdaptiveLimit,
+    /// The timeout of each request.
     timeout: Duration,
-    /// The size up to which a single batch in flight may be joined by a second one, even though the
-    /// byte limit is reached. The second batch uses the link while the first waits for a response.
+    /// If only one batch is in flight and it has at most this many bytes, a second batch may be sent although `limit` is reached. The second batch uses the link while the first waits for a response. It is 0 until a batch has completed, and while requests are too slow to share the link.
     pairable_bytes: usize,
+    /// The number of batches in flight.
     batch_count: usize,
+    /// The size of the keys and values in flight.
     bytes: usize,
     /// The keys of all batches in flight. A batch that has one of them must wait.
     keys: HashSet<Bytes>,
@@ -206,9 +205,9 @@ struct AdmittedBatch<W> {
     writes: Vec<W>,
     bytes: usize,
     stopwatch: BatchStopwatch,
-    /// The limit on the bytes in flight when this batch was sent.
+    /// The limit on the bytes in flight when this batch was sent. The next limit is derived from this value, so that the responses to concurrent batches change the limit only once.
     window_limit: usize,
-    /// The bytes in flight just after this batch was sent, including its own.
+    /// The bytes in flight just after this batch was sent, including its own. Together with the batch's response time, this gives an estimate of the bandwidth.
     window_bytes: usize,
 }
 
@@ -272,9 +271,7 @@ impl BatchWindow {
         let BatchStopwatch { began, longest_lap, .. } = batch.stopwatch;
         self.limit.observe(batch.window_limit, batch.window_bytes, began.elapsed());
 
-        // A batch with one large value can fill the window alone. If it takes several requests, the
-        // link is idle during their round trips. A second batch at most doubles the time of each
-        // request, so allow one if the longest request took at most a third of the timeout.
+        // A batch with one large value can reach the limit on bytes in flight alone. If it takes several requests, the link is idle during their round trips. A second batch in flight at most doubles the time of each request, so allow one if this batch's longest request took at most a third of the timeout. That applies to later batches up to a quarter larger than this one.
         let is_pairable = longest_lap <= self.timeout / 3;
         self.pairable_bytes =
             if is_pairable { (batch.bytes * 5 / 4).min(MAX_BATCH_BYTES) } else { 0 };
@@ -295,7 +292,7 @@ impl BatchWindow {
 pub(in crate::cli) struct CallLimiter {
     limit: RefCell<AdaptiveLimit>,
     permits: Semaphore,
-    /// The number of permits, free and taken. Each completed call moves it towards the limit.
+    /// The number of the semaphore's permits, free and taken. It can lag behind `limit`, because a taken permit can be removed only when its call completes.
     total_permits: Cell<usize>,
     /// Each running call holds a clone, so the strong count gives the number of calls in flight.
     /// Counting the taken permits would overstate that number, because the semaphore can assign a
@@ -305,9 +302,7 @@ pub(in crate::cli) struct CallLimiter {
 
 impl Default for CallLimiter {
     fn default() -> CallLimiter {
-        // `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is
-        // given. Pass 5/3 of the timeout of a call's first attempt, so that the limit shrinks at
-        // the latest when such attempts begin to time out.
+        // The limit on concurrent calls must shrink before slow calls begin to time out and be retried. `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is given. So give it 5/3 of `try_timeout`, the timeout of a call's first attempt.
         let limit = AdaptiveLimit::new(CALL_LIMIT_RANGE, Options::default().try_timeout * 5 / 3);
         let permits = limit.get();
         CallLimiter {
@@ -347,7 +342,7 @@ impl CallLimiter {
             self.permits.add_permits(missing);
             self.total_permits.set(limit.get());
         } else {
-            // The limit has shrunk, so discard this permit instead of returning it.
+            // The limit on concurrent calls is now below the number of permits. Discard this call's permit instead of returning it, so that one call fewer can run.
             permit.forget();
             self.total_permits.update(|total| total - 1);
         }

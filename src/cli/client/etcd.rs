@@ -21,7 +21,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The client options derived from `ETCDCTL_*` and `ETCD_*` environment variables.
 #[derive(Default)]
 pub(super) struct EtcdEnvOptions {
-    /// Separated by commas.
+    /// The endpoints to call, as a comma-separated list like the value of `--endpoints`.
     pub(super) endpoints: String,
     /// The variables that supplied the endpoints, as text for messages.
     pub(super) source: &'static str,
@@ -73,8 +73,7 @@ pub(super) fn find(
     if has_scheme("https://") || cacert.is_some() && !has_scheme("http://") {
         let tls = server.and_then(|network| Some(certificates::in_use(&network.ok()?.client_tls?)));
         let (trusted, identity) = match tls {
-            // A server with a trusted CA requires a client certificate. Use the server's own, which
-            // is usually valid for client authentication too.
+            // If the `ETCD_*` variables give the server a trusted CA, it requires a certificate from its clients. By default, present the server's own certificate, which is usually valid for client authentication too.
             Some(files) if files.trusted_ca.is_given() => {
                 (Some(files.trusted_ca.path), Some([files.cert.path, files.key.path]))
             }

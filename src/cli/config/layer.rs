@@ -9,7 +9,7 @@ use crate::cli::exit::CliError;
 /// The unparsed value of one setting, and where it was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SettingValue {
-    /// The value. Commas separate the items of a list.
+    /// The setting's value as it would be written after its flag. A list has commas between its items.
     pub(super) text: String,
     /// Where the value was set, for messages: `--rpc-port`, `MOKV_RPC_PORT` or
     /// `mokv.yaml: rpc-port`.
@@ -39,16 +39,16 @@ pub(crate) enum ConfigError {
     #[error("{path}: {problem}")]
     Malformed {
         path: String,
-        /// The error and its position.
+        /// What is wrong with the file's YAML, with the line number if it is known.
         problem: String,
     },
     /// The file has an unknown key.
     #[error("{path}: unknown key {key}; {hint}")]
     UnknownKey {
         path: String,
-        /// The key as written.
+        /// The unknown key from the config file, escaped and shortened for the message.
         key: String,
-        /// The closest known key, or where to find all.
+        /// A suggestion of the most similar known key, or else the command that lists all keys.
         hint: String,
     },
     /// No source sets the data directory. The text says how to set it.
@@ -59,7 +59,7 @@ pub(crate) enum ConfigError {
     BadValue {
         /// Where the value was set: the flag, the variable or the file's key.
         origin: String,
-        /// The error and the valid values.
+        /// Why the value was rejected, and what to give instead.
         problem: String,
     },
 }

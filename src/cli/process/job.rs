@@ -80,21 +80,20 @@ pub(crate) struct ChildJob {
     /// True if this process has received one of the [`TERMINATION_SIGNALS`], and forwarded it.
     got_termination_signal: bool,
     group_state: ProcessGroupState,
+    /// The signals that wake this process without counting as an interruption of the command: SIGCHLD and, for a command in its own group, the terminal's SIGTSTP, SIGTTIN and SIGWINCH.
     events: SignalReceiver,
 }
 
-/// The state that each kind of [`ProcessGroupMode`] needs.
+/// The state for signalling a child command, depending on its [`ProcessGroupMode`]. If it shares this process's group, keyboard signals are tracked, so that they are not delivered twice. Otherwise this holds the command's own group.
 enum ProcessGroupState {
     Shared(KeyboardSignalTracker),
     Own(OwnProcessGroup),
 }
 
-/// The process group that was created for a command. Dropping it kills any processes left in the
-/// group.
+/// A new process group that a child command leads, as under `mokv lock`. Dropping it kills any processes left in the group, so that none keeps running after the lock is released.
 struct OwnProcessGroup {
     id: Pid,
-    /// The terminal's previous foreground group, if the command has taken over the terminal. It is
-    /// restored on drop.
+    /// The process group of `mokv` itself, if it was the terminal's foreground group and has handed the terminal to the child command. On drop, it becomes the foreground group again.
     terminal_owner: Option<Pid>,
     /// The process that kills the job if this process dies. `None` once it has exited.
     guard: Option<Pid>,
@@ -109,16 +108,14 @@ impl ChildJob {
     pub(crate) fn start(mut command: Command, group: ProcessGroupMode) -> io::Result<ChildJob> {
         let events: &[Signal] = match group {
             ProcessGroupMode::Shared => &[Signal::CHILD],
-            // Catch SIGTSTP and SIGTTIN: Ctrl-Z must not suspend this process's lease renewals, nor
-            // leave the terminal with a stopped group.
+            // Catch SIGTSTP and SIGTTIN, so that they cannot stop this process. A stopped `mokv lock` would not renew its lease, and would lose the lock while the child command still runs. Ctrl-Z must not leave the terminal with a stopped foreground group either.
             ProcessGroupMode::Own => &[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH],
         };
         let events = SignalReceiver::new(events).map_err(io::Error::other)?;
 
         let (id, group_state) = match group {
             ProcessGroupMode::Shared => {
-                // Start recording just before the spawn. An earlier Ctrl-C did not reach the
-                // command, so it must be forwarded like any other signal.
+                // The terminal sends Ctrl-C to the whole process group, so such a signal is recorded and not forwarded to the child again. Start recording only just before the spawn: an earlier Ctrl-C did not reach the child, so it must be forwarded like any other signal.
                 let keystrokes = KeyboardSignalTracker::record()?;
                 (Pid::from_child(&command.spawn()?), ProcessGroupState::Shared(keystrokes))
             }
@@ -158,8 +155,7 @@ impl ChildJob {
                 return exit_code(status);
             }
 
-            // Resume a command that has the terminal, in case Ctrl-Z or an early read from the
-            // terminal has stopped it.
+            // If the child command is the terminal's foreground group, keep it running. Ctrl-Z may have stopped it, or SIGTTIN if it read from the terminal before it became the foreground group. A stopped command would hold the terminal, and never finish.
             if matches!(
                 self.group_state,
                 ProcessGroupState::Own(OwnProcessGroup { terminal_owner: Some(_), .. })
@@ -244,7 +240,7 @@ impl ChildJob {
         }
     }
 
-    /// Returns the command and its descendants, if it has its own group.
+    /// Returns the process ids of the child command and all its descendants, which must end with it. Returns none if the command shares this process's group, because such a command may leave processes running.
     fn descendants(&self) -> Vec<Pid> {
         match &self.group_state {
             ProcessGroupState::Own(group) => tree::find(|process| group.is_root(process)),
@@ -289,7 +285,7 @@ impl ChildJob {
 }
 
 impl OwnProcessGroup {
-    /// Starts the guard process, and then the command as the leader of a new process group.
+    /// Starts `command` as the leader of a new process group. First starts `mokv guard`, a helper process that kills the command and its descendants if this process dies.
     fn start(mut command: Command) -> io::Result<OwnProcessGroup> {
         let (reader, pipe) = io::pipe()?;
         let preexisting = current_descendants();
@@ -312,9 +308,7 @@ impl OwnProcessGroup {
         let own_group = Pid::from_raw(getpgrp().as_raw());
         let mut to_guard = pipe.try_clone()?;
 
-        // The guard is the helper that kills the command if this process dies. The child itself
-        // sends its id to the guard, before `exec`. Otherwise this process could be killed after
-        // the command has started but before the guard has the id.
+        // `mokv guard` is the helper process that kills the command if this process dies, and needs the command's process id for that. The forked child writes that id to the guard's pipe itself, before `exec`. If this process wrote it, it could be killed first, and the command would keep running.
         let enter_group = move || {
             if own_group.is_some() {
                 setpgid(None, None)?

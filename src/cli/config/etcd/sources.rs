@@ -45,7 +45,7 @@ pub(crate) struct EtcdFlags {
     /// For the "ignored" warning: unknown variables and keys, and flags that a config file has
     /// overridden.
     pub(super) unused: Vec<String>,
-    /// Error messages for security flags and keys that have no effect, as they have none in etcd.
+    /// An error message for each security option that is set but has no effect, here as in etcd, such as a TLS flag that a config file overrides. These errors stop the start, unless the data directory comes from etcd.
     pub(super) unenforced: Vec<String>,
 }
 
@@ -91,8 +91,7 @@ impl EtcdFlags {
             let variable = variable.to_string_lossy();
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             if name == "ROOT_PASSWORD" {
-                // The start script of some container images enables access control with this
-                // variable. mökv does not.
+                // The start script of some etcd container images enables authentication if ETCD_ROOT_PASSWORD is set. mökv does not, so warn that the variable is ignored.
                 self.unused.push(format!("{variable} (access control needs `mokv auth enable`)"));
                 continue;
             }
@@ -112,8 +111,7 @@ impl EtcdFlags {
                 self.set(flag, SettingValue::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
-                // The flag and its variable differ. A config file overrides both, so with one the
-                // conflict matters only if the variable asks for a security feature.
+                // A command-line flag and its `ETCD_*` variable have different values, which is an error. With a config file, neither value is used. The conflict is then an error only if the variable asks for a security feature, which must not be dropped silently.
                 if !has_file || flag.requests_protection(&self.values[flag.name].text) {
                     let other = earlier.origin;
                     return Err(format!("{other} and {variable} differ; remove one of them"));
@@ -130,8 +128,7 @@ impl EtcdFlags {
         let documents = yaml::documents(yaml).map_err(|problem| format!("{path}: {problem}"))?;
         let mut file =
             EtcdFlags { unused: std::mem::take(&mut self.unused), ..EtcdFlags::default() };
-        // etcd reads only the first YAML document. Add later ones to `self`, which has the flags
-        // and variables: the loop below reports all its values as having no effect.
+        // etcd reads only the first document of a YAML file, and ignores the command line and the variables if there is a file. `self` holds those ignored values, so add the later documents to it. The second loop below reports everything in `self` as having no effect.
         for (number, document) in (1..).zip(&documents) {
             match number {
                 1 => file.add_section(&format!("{path}: "), None, document)?,
@@ -147,8 +144,7 @@ impl EtcdFlags {
         Ok(file)
     }
 
-    /// Records that the value `dropped` has no effect, unless the effective value of the flag is
-    /// the same.
+    /// Records that `dropped`, a value of `flag` that another value has overridden, has no effect. That is a warning, or an error with `remedy` if the value asks for a security feature. Does nothing if both values are equal.
     fn drop_value(&mut self, flag: EtcdFlag, dropped: &SettingValue, remedy: &str) {
         if self.get(flag.name).is_some_and(|given| given.text == dropped.text) {
             return;
@@ -182,8 +178,7 @@ impl EtcdFlags {
             let name = match (prefix.unwrap_or_default(), key) {
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-                // etcd ignores a key that repeats the `peer-` prefix inside this section. Honour
-                // it, because its author clearly wanted the protection.
+                // In the section `peer-transport-security`, keys have no `peer-` prefix, and etcd silently ignores one such as `peer-cert-file`. Apply it anyway, because its author clearly wanted that TLS option.
                 ("peer-", _) if key.starts_with("peer-") && !is_off => key.to_owned(),
                 (prefix, key) => format!("{prefix}{key}"),
             };
@@ -233,8 +228,7 @@ impl EtcdFlags {
         Ok(self.values.insert(flag.name, SettingValue { text: text.to_owned(), origin }))
     }
 
-    /// Returns the flags as they apply to a restart: without `initial-cluster`, and with the
-    /// cluster state `existing`.
+    /// Returns a copy of the flags without `--initial-cluster`, and with `--initial-cluster-state=existing`. A member that has data needs neither flag, so it can restart with this copy even if their values are invalid.
     pub(super) fn for_restart(&self) -> EtcdFlags {
         let mut flags = self.clone();
         flags.values.remove("initial-cluster");

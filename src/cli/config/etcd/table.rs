@@ -14,13 +14,11 @@ pub(super) struct EtcdFlag {
 pub(super) enum EtcdFlagEffect {
     /// Translated into a mökv setting.
     Mapped,
-    /// Translated, and relevant to security. If such a flag cannot take effect, the start fails,
-    /// unless the data directory comes from etcd.
+    /// Translated into a mökv setting that concerns security, such as TLS. If such a flag is set but cannot take effect, the server does not start. With a data directory that etcd has created, it only warns, so that a migration is not interrupted.
     Security,
     /// Has no effect, and is listed in a warning.
     Ignored,
-    /// Not supported: an error at the first start, and a warning at later ones. The text says what
-    /// to do instead.
+    /// The flag asks for a feature that mökv lacks, such as proxy mode. That is an error at a member's first start, and only a warning once its data directory knows the cluster. The string tells the user what to do instead.
     Unsupported(&'static str),
 }
 
@@ -168,8 +166,7 @@ impl EtcdFlag {
         (!self.is_default(text) && !matches!(text, "false" | "off")).then_some(remedy)
     }
 
-    /// Returns whether `text` is etcd's default. Start scripts often export the defaults, which do
-    /// not ask for any feature.
+    /// Returns whether `text` is empty or etcd's default value for this flag. Start scripts often set flags to their defaults, such as `--proxy=off`. Such a value must not be rejected as a request for an unsupported or ineffective feature.
     fn is_default(self, text: &str) -> bool {
         let default = DEFAULTS.iter().find(|(name, _)| *name == self.name).map(|(_, value)| *value);
         text.is_empty() || Some(text) == default.or(self.is_switch.then_some("false"))

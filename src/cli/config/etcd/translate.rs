@@ -1,9 +1,8 @@
 //! Translates etcd's flags into the settings of a server.
 //!
-//! Most flags become text in a *layer*: the unparsed values of mökv's own settings, each with the
-//! flag that it came from, so that errors name that flag. The layer is then merged with the
-//! `MOKV_*` variables and parsed as for `mokv serve`. Listeners and TLS have no such settings, and
-//! are set directly. The *seeds* are the peers through which a member finds its cluster.
+//! Most flags become text in a *layer*: the unparsed values of mökv's own settings, each with the flag that it came from, so that errors name that flag. The layer is then merged with the `MOKV_*` variables and parsed as for `mokv serve`. Listeners and TLS have no such settings, and are set directly.
+//!
+//! etcd takes a list of URLs where mökv needs one address for peers to dial, and one for clients. `EtcdUrl::best` picks it: the first URL that is neither a loopback address nor a Unix socket, if there is one. The addresses of the other members in `--initial-cluster` become the *seeds*, the peers that a member contacts to find its cluster.
 
 use std::ffi::OsString;
 
@@ -26,8 +25,7 @@ use crate::server::{
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// etcd's default for `--quota-backend-bytes`. If the flag is not set, this limits only the
-/// history, not the live keys.
+/// etcd's default for `--quota-backend-bytes`. Without that flag, mökv sets no quota on the current keys and values. It uses this size only as the amount of MVCC history that it may keep while memory is free.
 const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 /// The `--initial-cluster` of etcd's sample config files. It means a single-member cluster,
 /// whatever the member's name.
@@ -59,19 +57,22 @@ pub(crate) struct TranslatedFlags {
     pub(crate) log_output: Option<String>,
     /// The config file, if one has replaced the flags and variables.
     pub(crate) config_file: Option<String>,
-    /// The flags, variables and values that have no effect, for a warning.
+    /// The names of the flags, variables and values that were given but that mökv ignores, such as `--snapshot-count`. A warning lists them, so that the operator does not rely on them.
     pub(crate) ignored: Vec<String>,
-    /// Error messages for security flags that have no effect. etcd would start despite them.
+    /// An error message for each security flag that has no effect, such as `--cert-file` without an `https` URL. etcd would start despite them. mökv does so only if the data directory comes from etcd.
     pub(super) unenforced: Vec<String>,
 }
 
+/// The partial result of a translation, which each group of etcd's flags adds to.
 struct FlagTranslator<'a> {
     flags: &'a EtcdFlags,
-    /// The settings that come from etcd's flags. `MOKV_*` variables may change only the other
-    /// settings.
+    /// The unparsed values of the mökv settings that were derived from etcd's flags. They override the `MOKV_*` variables for the same settings.
     layer: SettingsLayer,
+    /// The listeners, advertised URLs and TLS, which are set directly instead of through `layer`.
     network: NetworkSettings,
+    /// Becomes `TranslatedFlags::ignored`.
     ignored: Vec<String>,
+    /// Becomes `TranslatedFlags::unenforced`.
     unenforced: Vec<String>,
 }
 
@@ -80,6 +81,7 @@ pub(super) fn translate(
     flags: &EtcdFlags,
     env: &[(OsString, OsString)],
 ) -> Result<TranslatedFlags, String> {
+    // etcd's flags describe no UDP port, so gossip travels over the peer connections.
     let network = NetworkSettings { tunnels_gossip: true, ..NetworkSettings::default() };
     let mut ignored = flags.unused.clone();
     let unenforced = flags.unenforced.clone();
@@ -104,6 +106,7 @@ pub(super) fn translate(
 
     translator.check_quotes()?;
     translator.translate_client_flags()?;
+    // The names and peer URLs of the other members in `--initial-cluster`.
     let listed = translator.translate_peer_flags(name)?;
 
     let defaults = ServerSettings {
@@ -115,14 +118,16 @@ pub(super) fn translate(
         log_keys: Some(true),
         network: std::mem::take(&mut translator.network),
         member: MemberSettings {
+            // A new member keeps its files in `member/mokv` below the data directory.
             has_data_in_member: true,
             initial_state: initial_state(flags)?,
+            // As in etcd, a member that `MemberRemove` has removed does not rejoin by itself.
             is_managed: true,
             flag_names: FLAG_NAMES,
             quota_bytes: given_quota(flags)?.unwrap_or(0),
             retention: retention(flags)?,
             membership: MembershipPolicy {
-                // etcd removes a member only on request, and down to the last.
+                // Match etcd: never remove a dead member automatically (a timeout of 0), and let an operator remove voters until only one is left.
                 dead_server_timeout_ms: 0,
                 min_voters: 1,
                 confirm_joins: true,
@@ -142,8 +147,7 @@ pub(super) fn translate(
         resolve_for_etcd(defaults, translator.layer, &variable)
             .map_err(|error| error.to_string())?;
 
-    // The paths of self-signed certificates are relative to the data directory, which is only known
-    // now.
+    // The paths of self-signed certificates are relative to the data directory, which is only known now. That includes `preferred_pair`, a second certificate and key that replace the first if their files exist.
     let tls_configs = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
     for tls in tls_configs.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
         let own = [&mut tls.cert.path, &mut tls.key.path];
@@ -224,8 +228,7 @@ impl FlagTranslator<'_> {
 
         let advertised = EtcdUrl::list(flags, "advertise-client-urls")?;
         let urls = if advertised.is_empty() { &grpc } else { &advertised };
-        // mökv advertises one client address, without a scheme. Clients that discover it use TLS if
-        // any gRPC listener does, so prefer a URL with that scheme.
+        // etcd advertises several client URLs, but mökv's own API advertises one `host:port` without a scheme. Clients that discover that address use TLS if any gRPC listener does. So take it from an `https` URL in that case, and from an `http` URL otherwise, if there is one.
         let is_https = grpc.iter().any(|url| url.is_https);
         let best =
             EtcdUrl::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
@@ -242,10 +245,14 @@ impl FlagTranslator<'_> {
         Ok(())
     }
 
-    /// Sets the peer listeners, their TLS, this member's peer address and the seeds. Returns the
-    /// names and peer URLs of the other members in `--initial-cluster`.
+    /// Sets the peer listeners, their TLS, the address at which peers dial this member, and the addresses that it contacts to find its cluster. Returns the names and peer URLs of the other members in `--initial-cluster`.
     fn translate_peer_flags(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         const ADVERTISE: &str = "initial-advertise-peer-urls";
+        // The peer URLs come from three flags:
+        // - `listening`: where this member binds, from `--listen-peer-urls`.
+        // - `advertised`: where it says that peers can dial it, from `--initial-advertise-peer-urls`.
+        // - `listed`: where peers expect it, from its own entry in `--initial-cluster`.
+        // - `others`: the URLs of the remaining entries in `--initial-cluster`, which stay in `members`.
         let flags = self.flags;
         let listening = EtcdUrl::list_or(flags, "listen-peer-urls", PEER_PORT)?;
         let advertised = EtcdUrl::list(flags, ADVERTISE)?;
@@ -262,10 +269,11 @@ impl FlagTranslator<'_> {
         };
 
         let others = members.iter().flat_map(|(_, urls)| urls.clone()).collect::<Vec<_>>();
+        // The TLS setup needs the hosts and the schemes of all four lists.
         let all = [&listening[..], &advertised, &listed, &others].concat();
         self.listen_to_peers(&listening, &all)?;
 
-        // Choose this member's own peer URL, and the flag to name in errors about it.
+        // Choose `own`, the one URL at which peers dial this member, and the flag to name in errors about it. Use this member's URL in `--initial-cluster` if it is also advertised, or if no URL is. Otherwise use an advertised URL, which must not contradict `--initial-cluster` if there are other members. Without either flag, use a listen URL.
         let (flag, own) = match (EtcdUrl::best(&listed), EtcdUrl::best(&advertised)) {
             (Some(url), None) => ("initial-cluster", url.clone()),
             (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
@@ -280,12 +288,14 @@ impl FlagTranslator<'_> {
             }
         };
 
+        // If the operator has given no URL to dial, a member prefers those in its data directory.
         self.network.has_implied_peer_urls = advertised.is_empty() && listed.is_empty();
         // Port 0 is not a valid peer address. For a single member, which no peer dials, the default
         // port can stand in.
         let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
         self.set("bind-addr", flag, EtcdUrl { port, ..own.clone() }.to_peer_addr());
 
+        // Publish the whole list of URLs that contains `own` in the member list, with `own` first.
         let urls = [&advertised, &listed, &listening].into_iter().find(|urls| urls.contains(&own));
         self.network.peer_urls = with_first(&own, urls.unwrap_or(&all));
         if !members.is_empty()
@@ -304,7 +314,7 @@ impl FlagTranslator<'_> {
         Ok(members.iter().map(|(name, urls)| (node_name(name), texts(urls))).collect())
     }
 
-    /// Sets the listeners for peers and their TLS. `all` are the peer URLs of all members.
+    /// Sets the listeners for peers and their TLS. `listening` are the URLs of `--listen-peer-urls`. `all` also has the advertised peer URLs of this and every other member: their hosts go into a self-signed certificate, and an `https` URL among them requires TLS on this member.
     fn listen_to_peers(&mut self, listening: &[EtcdUrl], all: &[EtcdUrl]) -> Result<(), String> {
         const LISTEN: &str = "listen-peer-urls";
         let has_https = listening.iter().any(|url| url.is_https);
@@ -317,8 +327,7 @@ impl FlagTranslator<'_> {
         }
 
         self.network.peers = self.listeners(LISTEN, listening)?;
-        // With a certificate, `http` listeners accept TLS too: members that have already switched
-        // to https dial this one with TLS.
+        // If this member has a peer certificate, its `http` peer listeners accept both plaintext and TLS. During a rolling change to TLS, the members that have already switched to https dial this one with TLS.
         for (_, scheme) in &mut self.network.peers {
             if tls.is_some() && *scheme != ListenerScheme::Tls {
                 *scheme = ListenerScheme::Either;
@@ -328,11 +337,9 @@ impl FlagTranslator<'_> {
         Ok(())
     }
 
-    /// Decides whether this member creates a cluster alone, waits for all `members` to create one,
-    /// or only joins.
+    /// Sets how this member gets a cluster at its first start. `members` is the size of the initial cluster, including this member. In a new cluster, a single member bootstraps alone, and several bootstrap together. With `--initial-cluster-state=existing`, the member only joins.
     fn translate_bootstrap(&mut self, members: usize) -> Result<(), String> {
-        // A cluster that was created by discovery has no `--initial-cluster`. Its members look like
-        // single members, but none may bootstrap a cluster alone.
+        // A cluster that was created through etcd's discovery service (`--discovery*`) has no `--initial-cluster`. Each of its members thus looks like a single-member cluster. It must not bootstrap alone, which would create a second cluster.
         let is_discovered = self.flags.unsupported().any(|(flag, _)| {
             DISCOVERY.split(' ').any(|discovery_flag| discovery_flag == flag.name)
         });
@@ -394,15 +401,17 @@ impl FlagTranslator<'_> {
         let first = outputs.next();
         let origin = flags.origin("log-outputs");
         self.ignored.extend(outputs.map(|output| format!("{} in {origin}", quote(output))));
-        // systemd passes stderr on to the journal.
+        // `None` means stderr. That also serves `systemd/journal`, because systemd passes a service's stderr on to the journal.
         Ok(first.filter(|destination| {
             !matches!(&**destination, "default" | "stderr" | "systemd/journal")
         }))
     }
 }
 
-/// Parses `--initial-cluster-state`. If the flag is missing, returns `Omitted` without
-/// `--initial-cluster`, and `None` with it.
+/// Parses `--initial-cluster-state`. A missing flag has two results:
+///
+/// - `None` if `--initial-cluster` lists members. The member then bootstraps with them, as by etcd's default `new`.
+/// - `Omitted` if no members are listed either. That is a new single-member cluster, unless a deployment tool has dropped both flags. So if the data directory shows that the member had begun to join a cluster, it continues to join instead of bootstrapping a second one.
 fn initial_state(flags: &EtcdFlags) -> Result<Option<InitialState>, String> {
     match flags.get(STATE_FLAG).map(|given| &*given.text) {
         None => Ok(initial_cluster(flags)?.is_empty().then_some(InitialState::Omitted)),
@@ -447,8 +456,7 @@ fn retention(flags: &EtcdFlags) -> Result<HistoryPolicy, String> {
     let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
         (None | Some("periodic"), _) => (milliseconds(flags, RETENTION, "h")?, None),
         (Some("revision"), Some(Ok(revisions @ 1..))) => (None, Some(revisions)),
-        // In revision mode, etcd parses a duration and uses its nanoseconds as the number of
-        // revisions.
+        // With `--auto-compaction-mode=revision`, etcd also accepts a duration such as `1h` as the retention, and keeps as many revisions as that has nanoseconds. Do the same, so that such a configuration keeps its meaning.
         (Some("revision"), _) => {
             (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
         }
@@ -460,6 +468,7 @@ fn retention(flags: &EtcdFlags) -> Result<HistoryPolicy, String> {
         }
     };
 
+    // The history may normally take a quarter of the memory limit. While the current keys leave the memory free, it may grow to `spare_bytes` if that is more. Use etcd's quota, which is how far the history could grow in etcd.
     let spare_bytes = match text("quota-backend-bytes") {
         // A negative quota means no limit.
         Some(quota) if quota.starts_with('-') => usize::MAX,
@@ -496,7 +505,7 @@ fn initial_cluster(flags: &EtcdFlags) -> Result<Vec<(String, Vec<EtcdUrl>)>, Str
     Ok(members)
 }
 
-/// Returns whether two URLs can resolve to one address.
+/// Returns whether two URLs might name the same IP address and port. No DNS lookup is made, so a host name is assumed to match any host. This serves to reject an advertised peer URL only if it certainly contradicts `--initial-cluster`.
 fn may_be_same(a: &EtcdUrl, b: &EtcdUrl) -> bool {
     !a.is_unix && !b.is_unix && a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
 }
